@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -196,6 +197,11 @@ func TestG18PendingDropsShowInConditionsAndMetrics(t *testing.T) {
 		if backlog != 10 {
 			t.Errorf("the metrics show a backlog of %v, want 10", backlog)
 		}
+		ts.machine.EachDiskUse(func(use shard.DiskUse) {
+			if want := 10 * shard.MessageBytes(1); use.Backlog != want {
+				t.Errorf("the disk use shows a backlog of %d bytes, want %d", use.Backlog, want)
+			}
+		})
 	})
 }
 
@@ -253,6 +259,73 @@ func TestG06MessageWithATTLEndsThePostponement(t *testing.T) {
 		p.publish("news", "x")
 		if got := ts.stats(sub).Causes; got["expired"] != 1 || got["max-messages"] != 13 {
 			t.Errorf("dropped %v, want 1 expired and 13 for max-messages", got)
+		}
+	})
+}
+
+func TestG06MessageWithATTLExpiresAfterARestart(t *testing.T) {
+	withShard(t, postponingDrops, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeCrowd("news", shard.MinPostponingCursors, model.Limits{MaxMessages: 10})
+		p := ts.connect("r1", 1)
+		p.publishSteadily("news", 2)
+		p.publish("news", withTTL(3*time.Second))
+		p.publishSteadily("news", 7)
+		ts.restart()
+		p = ts.reconnect(p)
+		p.publish("news", "x")
+		ts.sleep(500 * time.Millisecond)
+		p.publish("news", "x")
+		ts.sleep(3 * time.Second)
+		p.publish("news", "x")
+		if got := ts.stats(sub).Causes; got["expired"] != 1 || got["max-messages"] != 2 {
+			t.Errorf("dropped %v, want 1 expired and 2 for max-messages", got)
+		}
+	})
+}
+
+func TestG19PendingDropsDoNotStopAnUnboundedBacklog(t *testing.T) {
+	var survey atomic.Pointer[DiskSurvey]
+	configure := func(c *Config) {
+		postponingDrops(c)
+		c.DiskSurvey = survey.Load
+	}
+	withShard(t, configure, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeCrowd("news", shard.MinPostponingCursors, model.Limits{MaxAgeMS: 1050})
+		p := ts.connect("r1", 1)
+		p.publishSteadily("news", 40)
+		stop := 20 * shard.MessageBytes(1)
+		if got := ts.cursor(sub).DiskBytes; got < stop {
+			t.Fatalf("the stored backlog has %d bytes, want at least %d", got, stop)
+		}
+		for range 3 {
+			survey.Store(&DiskSurvey{StopUnbounded: stop, ResumeUnbounded: stop})
+			p.publish("news", "x")
+		}
+		if limit := ts.cursor(sub).Status.DiskLimit; limit != 0 {
+			t.Errorf("the backlog is stopped at %d bytes", limit)
+		}
+		ts.sleep(500 * time.Millisecond)
+		if got := ts.cursor(sub).DiskBytes; got >= stop {
+			t.Errorf("the stored backlog still has %d bytes, want less than %d", got, stop)
+		}
+	})
+}
+
+// Each hole adds a range to the pending drops, and one command may have to carry those of every subscription.
+func TestG15HolesEndThePostponement(t *testing.T) {
+	withShard(t, postponingDrops, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeCrowd("news", shard.MinPostponingCursors, model.Limits{MaxMessages: 20, MaxBytes: 20_000})
+		p := ts.connect("r1", 1)
+		p.publishSteadily("news", 25)
+		if got := ts.machine.Postponed(sub); got != model.CauseMaxMessages {
+			t.Fatalf("the postponed limit is %v, want max-messages", got)
+		}
+		for range 12 {
+			p.publish("news", strings.Repeat("x", 20_001))
+			p.publish("news", "x")
+		}
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 20 {
+			t.Errorf("with %d holes, the stored backlog has %d messages, want 20", cur.Ranges, cur.Backlog.Messages)
 		}
 	})
 }

@@ -145,10 +145,12 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 }
 
 // mayPostponeDrops reports whether disk space allows drops to be postponed, and every possible next leader knows about them.
-func (s *leaderState) mayPostponeDrops() bool {
+// Disk space counts as low earlier for an unbounded backlog, because its pending drops count toward the size at which it stops.
+func (s *leaderState) mayPostponeDrops(isUnbounded bool) bool {
 	pressure, survey := s.backpressure.Current(), s.cfg.DiskSurvey()
 	isDiskLow := (pressure.Level != rpc.LevelOK && pressure.Reason == model.ReasonDisk) || (survey != nil && survey.Threshold > 0)
-	return !isDiskLow && s.cfg.FeatureLevel() >= storage.SafeDefaultsLevel
+	mayBeStopped := isUnbounded && survey != nil && survey.StopUnbounded > 0
+	return !isDiskLow && !mayBeStopped && s.cfg.FeatureLevel() >= storage.SafeDefaultsLevel
 }
 
 // wireIngest creates the components that store publishes.

@@ -50,7 +50,8 @@ func (m *Machine) EachDiskUse(fn func(DiskUse)) map[string]uint64 {
 		m.mu.RUnlock()
 		inFeed := map[string]usage{}
 		inChunks(m, cursors, func(c *cursor) {
-			use := DiskUse{Identity: c.identity(), Backlog: c.diskBytes(), Recoverable: c.recoverable().Bytes}
+			backlog := listedBacklog(c.limits, c.backlog(), c.isAbsent())
+			use := DiskUse{Identity: c.identity(), Backlog: backlog.Bytes + c.annotationBytes, Recoverable: c.recoverable().Bytes}
 			if use.Bytes() == 0 {
 				return
 			}

@@ -362,7 +362,6 @@ func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
-		t.lastKnownExpiring = t.head.Seq
 		// Schedule the first check within minCheckInterval, even if this message expires much later, because the leader calls
 		// FrontMoved for a delivery only if it has checked the front since the previous delivery. Suppose that the check waited
 		// for this message's TTL of 1 h. The message could be delivered without a call to FrontMoved, and the next message, with

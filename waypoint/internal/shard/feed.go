@@ -55,9 +55,6 @@ type feed struct {
 	// The state of the ExpiryTracker. parked lists the cursors that need no max-age or TTL check until a new message arrives.
 	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
-	// lastKnownExpiring is the last message that is known to expire. Unlike lastExpiring, it assumes nothing about the messages
-	// that were stored before Machine.Restore.
-	lastKnownExpiring uint64
 
 	change feedChange // the feed's entry in the changeList
 	dirty  bool       // touchFeed has already added the feed to applyContext.feeds

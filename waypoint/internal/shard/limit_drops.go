@@ -42,20 +42,15 @@ type timedCause struct {
 // LastLimitDrop returns the cause and the elapsed time of a subscription's latest drop at a backlog limit (model.Cause.IsLimit),
 // or zeros. A pending drop counts as a drop by the last command.
 func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	c := m.cursors[sub]
-	if c == nil {
-		return 0, 0
-	}
-	if pending := c.pendingOverflow(); pending != 0 {
-		return pending, m.time
-	}
-	return c.lastLimitDrop.cause, c.lastLimitDrop.at
+	return m.lastDrop(sub, func(c *cursor) timedCause { return c.lastLimitDrop })
 }
 
 // LastLoss is like LastLimitDrop for every loss that LimitDropTime covers.
 func (m *Machine) LastLoss(sub uint64) (cause model.Cause, at int64) {
+	return m.lastDrop(sub, func(c *cursor) timedCause { return c.lastLoss })
+}
+
+func (m *Machine) lastDrop(sub uint64, recorded func(*cursor) timedCause) (cause model.Cause, at int64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
@@ -65,7 +60,8 @@ func (m *Machine) LastLoss(sub uint64) (cause model.Cause, at int64) {
 	if pending := c.pendingOverflow(); pending != 0 {
 		return pending, m.time
 	}
-	return c.lastLoss.cause, c.lastLoss.at
+	last := recorded(c)
+	return last.cause, last.at
 }
 
 // LimitDropTimes returns an entry for each subscription that has lost messages, or is suspended. Commands may be

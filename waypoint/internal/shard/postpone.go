@@ -29,8 +29,9 @@ func (m *Machine) MayPostpone(sub uint64) bool {
 		return false
 	}
 	// A message with a TTL expires once it is the oldest, so the time at which it becomes the oldest decides the cause of its drop.
-	hasTTL := c.floor.Seq < c.feed.lastKnownExpiring
-	return len(c.feed.cursors) >= MinPostponingCursors && c.isAbsent() && !hasTTL && c.status.DiskLimit == 0 && c.suspension.cause == 0
+	// After Restore, any message that was already stored may have a TTL.
+	mayExpire := c.floor.Seq < c.feed.lastExpiring
+	return len(c.feed.cursors) >= MinPostponingCursors && c.isAbsent() && !mayExpire && c.status.DiskLimit == 0 && c.suspension.cause == 0
 }
 
 // pendingOverflow returns the size limit that an absent cursor exceeds, or 0.
@@ -50,7 +51,7 @@ func (m *Machine) Postpone(sub uint64, limit model.Cause) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	c := m.cursors[sub]
-	if c == nil {
+	if c == nil || c.postponed == limit {
 		return
 	}
 	if c.postponed != 0 {

@@ -199,6 +199,8 @@ func (d *Limits) Collect(b *batch.Batch) {
 		case cur.Status.DiskLimit != 0:
 			// poll has already checked that this limit can be removed.
 			b.EditStatus(&cur).DiskLimit = 0
+		case d.cfg.Machine.Postponed(cur.Sub) != 0:
+			continue // The size may include pending drops. The limiter is about to apply them, so the next survey decides.
 		case d.survey.stops(&cur):
 			b.EditStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)
 		default:

@@ -24,7 +24,7 @@ func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
 	}
 	// Pending drops precede those that the appended messages cause, which may be for another limit.
 	for i := range near.DropOldest {
-		if cur := &near.DropOldest[i]; cur.Absent {
+		if cur := &near.DropOldest[i]; cur.Absent && !isFragmented(cur) {
 			b.Cmd.Drop = append(b.Cmd.Drop, r.PendingDrops(b, cur.Sub)...)
 		}
 	}

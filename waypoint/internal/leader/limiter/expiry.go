@@ -84,8 +84,6 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 	if !ok {
 		return 0
 	}
-	postponed := r.cfg.Machine.Postponed(cur.Sub)
-	hasPendingDrops := postponed == model.CauseMaxAge || cur.ListedBacklog() != cur.Backlog
 	switch {
 	case check.OverAge && cur.Absent && !r.cfg.DeadLetters.MovesExpired(&cur):
 		budget.AddDrops(b, r.enforceOnAbsent(b, &cur, head, now))
@@ -93,10 +91,7 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 	case check.OverAge:
 		budget.AddDrops(b, r.dropOverAge(b, &cur, head, now))
 		return 0
-	case hasPendingDrops && r.mayPostpone(&cur):
-		// No message is known to have a TTL. Catching up changes the front of the backlog, and so schedules the next check.
-		return shard.Never
-	case hasPendingDrops || postponed != 0:
+	case r.cfg.Machine.Postponed(cur.Sub) != 0 || cur.ListedBacklog() != cur.Backlog:
 		budget.AddDrops(b, r.PendingDrops(b, cur.Sub))
 	}
 	e := r.newEviction(b, &cur, head, nil)

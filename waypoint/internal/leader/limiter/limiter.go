@@ -29,7 +29,7 @@ type Config struct {
 	Started      time.Time        // when this leadership began, by the clock Now
 	CommandBytes int              // the usual bound on the size of a command
 	Log          *slog.Logger
-	MayPostpone  func() bool // whether any drops may be postponed at present; see postpone.go
+	MayPostpone  func(isUnbounded bool) bool // whether drops may be postponed at present; see postpone.go
 
 	Cursors      Cursors
 	DeadLetters  DeadLetters
@@ -433,6 +433,7 @@ func (r *Limiter) Applied(b *batch.Batch) {
 			r.MaybeResume(sub)
 		}
 		r.cfg.Cursors.BacklogChanged(sub, change)
+		r.stopPostponingIfFragmented(sub)
 	}
 	for _, drops := range [...][]shard.Drop{b.Cmd.Drop, b.Cmd.Evict} {
 		for i := range drops {

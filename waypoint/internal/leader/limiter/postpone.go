@@ -30,15 +30,19 @@ const (
 	roundDelayPerCursor = 20 * time.Millisecond
 	// maxPendingBytes is the growth of a feed that starts a round early, because pending drops take disk space.
 	maxPendingBytes = 64 << 20
+	// maxPostponedHoles bounds the ranges in a subscription's pending drops. One command may have to carry the pending drops of a
+	// whole feed, for example when a publish takes all of its subscriptions to a second limit.
+	maxPostponedHoles = 8
 )
 
 // rounds schedules the rounds of one feed. It is discarded when a round is due and nothing is pending, so an idle feed costs
 // nothing.
 type rounds struct {
-	next      time.Time
-	cursors   int    // the subscriptions in the last round
-	isPending bool   // drops may have been postponed since the last round began
-	bytes     uint64 // the feed's growth since then
+	next         time.Time
+	cursors      int    // the subscriptions in the last round
+	isPending    bool   // drops may have been postponed since the last round began
+	bytes        uint64 // the feed's growth since then
+	hasUnbounded bool   // an unbounded backlog has had its max-age postponed since then
 }
 
 // scheduleRound ensures that a feed gets a round. wait applies only if the feed has had no round recently.
@@ -64,7 +68,7 @@ func (r *Limiter) startRounds() {
 	now := r.cfg.Now()
 	for feed, x := range r.rounds {
 		switch {
-		case now.Before(x.next) && x.bytes < maxPendingBytes && r.cfg.MayPostpone():
+		case now.Before(x.next) && x.bytes < maxPendingBytes && r.cfg.MayPostpone(x.hasUnbounded):
 		case !x.isPending:
 			delete(r.rounds, feed)
 		default:
@@ -139,12 +143,13 @@ func (r *Limiter) enforceOnAbsent(b *batch.Batch, cur *shard.Cursor, head shard.
 	}
 	switch {
 	case !r.mayPostpone(cur):
-		r.postpone(cur, 0)
+		r.cfg.Machine.Postpone(cur.Sub, 0)
 	case len(overAge) > 0:
-		r.postpone(cur, model.CauseMaxAge)
-		r.scheduleRound(cur.Feed, minRoundDelay)
+		r.cfg.Machine.Postpone(cur.Sub, model.CauseMaxAge)
+		x := r.scheduleRound(cur.Feed, minRoundDelay)
+		x.hasUnbounded = x.hasUnbounded || !cur.Limits.IsBounded()
 	case r.cfg.Machine.Postponed(cur.Sub) == model.CauseMaxAge:
-		r.postpone(cur, 0) // no message has aged out since the last round, so wait for the oldest one's deadline
+		r.cfg.Machine.Postpone(cur.Sub, 0) // no message has aged out since the last round, so wait for the oldest one's deadline
 	}
 	return append(overflow, overAge...)
 }
@@ -160,7 +165,7 @@ func (r *Limiter) postponeOverflow(cur *shard.Cursor, head shard.Totals) bool {
 			limit = model.CauseMaxBytes
 		}
 	}
-	r.postpone(cur, limit)
+	r.cfg.Machine.Postpone(cur.Sub, limit)
 	if limit != 0 {
 		r.scheduleRound(cur.Feed, 0)
 		r.proposedPostponed = append(r.proposedPostponed, cur.Sub)
@@ -168,14 +173,24 @@ func (r *Limiter) postponeOverflow(cur *shard.Cursor, head shard.Totals) bool {
 	return limit != 0
 }
 
-func (r *Limiter) postpone(cur *shard.Cursor, limit model.Cause) {
-	if limit != r.cfg.Machine.Postponed(cur.Sub) {
-		r.cfg.Machine.Postpone(cur.Sub, limit)
+// isFragmented reports whether a backlog has too many holes (acknowledged or dropped ranges) for its drops to be postponed.
+func isFragmented(cur *shard.Cursor) bool { return cur.Ranges > maxPostponedHoles }
+
+// stopPostponingIfFragmented is called when a backlog has changed, because each targeted message can leave a hole in it.
+func (r *Limiter) stopPostponingIfFragmented(sub uint64) {
+	if r.cfg.Machine.Postponed(sub) == 0 {
+		return
+	}
+	if cur, ok := r.cfg.Machine.Cursor(sub); ok && isFragmented(&cur) {
+		r.cfg.Machine.Postpone(sub, 0)
 	}
 }
 
 func (r *Limiter) mayPostpone(cur *shard.Cursor) bool {
-	if !cur.Absent || !r.cfg.Machine.MayPostpone(cur.Sub) || r.held[cur.Sub] > 0 || !r.cfg.MayPostpone() {
+	if !cur.Absent || isFragmented(cur) || !r.cfg.Machine.MayPostpone(cur.Sub) {
+		return false
+	}
+	if r.held[cur.Sub] > 0 || !r.cfg.MayPostpone(!cur.Limits.IsBounded()) {
 		return false
 	}
 	// keep-dropped counts from the time in the drop log, and may be exceeded by only a tenth.

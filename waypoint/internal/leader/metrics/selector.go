@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -138,7 +139,7 @@ func (s *seriesSelector) readAge(b *backlog) {
 	if b.oldest != 0 {
 		b.oldestAge = time.Duration(clustertime.Age(s.clock, b.oldest)) * time.Millisecond
 	}
-	if b.Absent && b.Limits.MaxAge() > 0 {
+	if s.machine.Postponed(b.Sub) == model.CauseMaxAge {
 		b.oldestAge = min(b.oldestAge, b.Limits.MaxAge()) // an older message is a pending drop
 	}
 	if f := s.rates.Forecast(&b.Cursor, time.Now(), b.oldestAge); f != nil && f.Limit != "" {
