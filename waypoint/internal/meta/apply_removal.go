@@ -195,7 +195,9 @@ func (a *applyContext) releaseInterest(address string, s *Subscription) (epoch u
 	// removal need not wait for the routers.
 	wasLastQueue := isQueue && interest.Queues == 0
 	if interest.Count == 0 || wasLastQueue {
-		a.logChange(interestChange{address: address, isTopic: s.Identity.Volatile && !isQueue})
+		// A replay that was refused has never had a subscriber, so it says nothing about its address.
+		hadSubscriber := s.Identity.Volatile && !isQueue && s.ActivatedIndex != 0
+		a.logChange(interestChange{address: address, isTopic: hadSubscriber})
 		epoch = a.index
 	}
 	a.changedInterests.add(address)

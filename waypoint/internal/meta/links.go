@@ -322,7 +322,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	}
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed,
 		"subscription %q has the %s %.1024q, not %.1024q; correct the %s, use another name, or remove the subscription first; "+
-			"an operator can change it and keep the backlog with `posthouse subscription set --%s`",
+			"an operator can change it and keep the backlog with `posthouse subscription set NAME --%s VALUE`",
 		s.Name(), field, stored, requested, field, field)
 }
 
@@ -334,7 +334,7 @@ func errSharing(s *Subscription) *rpc.Error {
 	} else if s.Identity.Shared {
 		kind, remedy = "shared and durable", "pass the capability shared, posthouse:shared or --shared"
 	} else if hasExplicitName(s.Identity) {
-		remedy = "share it with `posthouse subscription set --shared`, " + remedy
+		remedy = "share it with `posthouse subscription set NAME --shared`, " + remedy
 	}
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q is %s; %s, use another name, or remove the subscription first",
 		s.Name(), kind, remedy)

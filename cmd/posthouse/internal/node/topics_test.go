@@ -64,6 +64,10 @@ func TestG16OnlyANonDurableSubscriptionLeavesATopicBehind(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	c := connect(t, n)
+	replay := &goamqp.ReceiverOptions{Properties: map[string]any{"posthouse:start": "earliest"}}
+	if _, err := c.newSession().NewReceiver(c.ctx, "refused", replay); err == nil {
+		t.Fatal("an address without a history can be replayed")
+	}
 	for address, options := range map[string]*goamqp.ReceiverOptions{
 		"durable": {Properties: map[string]any{"posthouse:subscription": "durable"}},
 		"shared":  {SourceCapabilities: []string{"shared", "global"}},
@@ -82,6 +86,8 @@ func TestG16OnlyANonDurableSubscriptionLeavesATopicBehind(t *testing.T) {
 	waitFor(t, "the shared subscription has ended", func() bool { return slices.Contains(n.router.KnownTopics(), "shared") })
 	c.send(c.sender("shared"), job)
 	wantCondition(t, "after the durable subscription", out.Send(c.ctx, job, nil), goamqp.ErrCondNotFound)
+	out = c.sender("refused")
+	waitFor(t, "the refused replay's address rejects", func() bool { return out.Send(c.ctx, job, nil) != nil })
 }
 
 func TestG16TopicsAreSavedAtOnceButAtABoundedRate(t *testing.T) {
