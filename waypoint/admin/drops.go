@@ -47,6 +47,7 @@ type DropGroup struct {
 	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered, or replayed by a seek."`
 	Moved       uint64 `json:"moved,omitempty" doc:"Number of messages that went to or from a dead-letter queue."`
 	TotalsOnly  bool   `json:"totalsOnly,omitempty" doc:"The log has only these totals, and no longer lists the individual messages."`
+	UpperBound  bool   `json:"upperBound,omitempty" doc:"The figures include totals that lie partly outside since and until."`
 	ReplayFrom  uint64 `json:"replayFrom,omitempty" doc:"A history has erased messages, and a seek to this sequence number gets them back."`
 }
 

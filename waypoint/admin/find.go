@@ -41,7 +41,7 @@ type Finding struct {
 	State       string `json:"state" doc:"One of the message states that the overview lists."`
 	Conditional bool   `json:"conditional,omitempty" doc:"state applies only if the message matched the subscription, which is unknown."`
 	DropState   string `json:"dropState,omitempty" doc:"For a drop: recoverable, erased, redelivered, dead-lettered or requeued."`
-	Replayable  bool   `json:"replayable,omitempty" doc:"The message is erased, but a history has it, so a seek to seq gets it back."`
+	ReplayFrom  uint64 `json:"replayFrom,omitempty" doc:"A history has the erased message, and a seek to this sequence number gets it back."`
 	DropInfo
 
 	DeadLetterSource string `json:"deadLetterSource,omitempty" doc:"With dead-letters-of: the subscription that dead-lettered the message."`

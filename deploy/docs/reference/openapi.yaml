@@ -1552,6 +1552,9 @@ components:
         totalsOnly:
           description: The log has only these totals, and no longer lists the individual messages.
           type: boolean
+        upperBound:
+          description: The figures include totals that lie partly outside since and until.
+          type: boolean
       required:
         - from
         - through
@@ -1902,9 +1905,11 @@ components:
         owner:
           description: The user that owns the subscription; $operator for a queue.
           type: string
-        replayable:
-          description: The message is erased, but a history has it, so a seek to seq gets it back.
-          type: boolean
+        replayFrom:
+          description: A history has the erased message, and a seek to this sequence number gets it back.
+          format: int64
+          minimum: 0
+          type: integer
         seq:
           description: The message's sequence number.
           format: int64
@@ -2575,6 +2580,9 @@ components:
             - queue
             - history
           type: string
+        upperBound:
+          description: The figures include totals that lie partly outside since and until.
+          type: boolean
       required:
         - id
         - name

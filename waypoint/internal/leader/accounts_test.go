@@ -86,14 +86,15 @@ func TestG17LossesOfAllSubscriptions(t *testing.T) {
 		jobs := []string{"jobs max-messages 1", "all max-messages 1"}
 		ts.wantLosses(&pb.LossesRequest{Limit: 9, Filter: &pb.DropFilter{Since: since}}, jobs...)
 		ts.wantLosses(&pb.LossesRequest{Limit: 9, Owner: model.QueueOwner}, jobs...)
-		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("carol"), ViewerQueues: []string{"n.#"}}, jobs...)
-		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("alice"), ViewerQueues: []string{"n.a"}},
+		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("carol"), ViewerPatterns: []string{"n.#"}}, jobs...)
+		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("alice"), ViewerPatterns: []string{"n.a"}},
 			"keeps max-messages 2, kept 2", "all max-messages 2, kept 2")
-		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("alice"), Owner: "bob"})
+		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("alice"), ViewerPatterns: []string{"n.a"}, Owner: "bob"})
+		ts.wantLosses(&pb.LossesRequest{Limit: 9, Viewer: new("alice"), ViewerPatterns: []string{"n.b"}})
 
 		found := new(pb.FindResponse)
 		ts.request(findSeq(1), found)
-		if len(found.Findings) != 2 || found.Findings[0].Replayable || !found.Findings[1].Replayable {
+		if len(found.Findings) != 2 || found.Findings[0].ReplayFrom != 0 || found.Findings[1].ReplayFrom != 1 {
 			t.Errorf("found %v, want only the erased message to be replayable", found)
 		}
 
@@ -108,6 +109,35 @@ func TestG17LossesOfAllSubscriptions(t *testing.T) {
 			"all max-messages 4, redelivered 3", "all seek 2")
 		if s := ts.stats(erases); s.Dropped != 6 || s.Unreported != 3 {
 			t.Errorf("got %v, want 6 drops, of which 3 were not replayed", s)
+		}
+	})
+}
+
+func TestG17ReplayHintKeepsTheBacklog(t *testing.T) {
+	withShard(t, atNewestLevel, func(t *testing.T, ts *testShard) {
+		ts.retain("n.a", model.Limits{})
+		sub := ts.subscribeNamed("bob", "full", "n.a", model.Limits{MaxMessages: 2, Overflow: model.OverflowDropNewest})
+		c := ts.connect("r1", 1)
+		c.publish("n.a", "1", "2", "3")
+		ts.sleep(time.Minute)
+		since := ts.raft.Timeline().Wall(ts.raft.Now()) - 1000
+		c.publish("n.a", "4")
+		ts.wantLosses(&pb.LossesRequest{Limit: 9}, "full max-messages 2, replay from 1", "all max-messages 2")
+		found := new(pb.FindResponse)
+		ts.request(findSeq(4), found)
+		if len(found.Findings) != 1 || found.Findings[0].ReplayFrom != 1 {
+			t.Errorf("found %v, want a replay from the start of the backlog", found)
+		}
+
+		// The seek leaves one sum for both drops, which a filter cannot split.
+		ts.setLimits(sub, model.Limits{})
+		ts.seek(sub, "1", seekResult{backlog: 4, replayed: 2})
+		for since, want := range map[int64]bool{0: false, since: true} {
+			drops := new(pb.ListDropsResponse)
+			ts.request(&pb.ListDropsRequest{Sub: sub, Filter: &pb.DropFilter{Since: since}}, drops)
+			if drops.Total.Redelivered != 2 || drops.Total.UpperBound != want {
+				t.Errorf("since %d: got %v, want 2 redelivered, as an upper bound: %t", since, drops.Total, want)
+			}
 		}
 	})
 }

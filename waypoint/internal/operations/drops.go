@@ -47,7 +47,7 @@ func dropGroupView(g *pb.DropGroup) admin.DropGroup {
 		Cause: g.Cause, First: optionalTime(g.First), Last: optionalTime(g.Last), From: g.From, Through: g.Through,
 		Amount:      admin.Amount{Messages: g.Messages, Bytes: g.Bytes},
 		Recoverable: admin.Amount{Messages: g.Recoverable, Bytes: g.RecoverableBytes},
-		Redelivered: g.Redelivered, Moved: g.Moved, TotalsOnly: g.TotalsOnly, ReplayFrom: g.ReplayFrom,
+		Redelivered: g.Redelivered, Moved: g.Moved, TotalsOnly: g.TotalsOnly, UpperBound: g.UpperBound, ReplayFrom: g.ReplayFrom,
 	}
 }
 

@@ -17,32 +17,45 @@ import (
 // Find returns a message's state in each subscription, one page at a time. The caller needs the receive permission on the
 // address.
 func (a *Admin) Find(ctx context.Context, caller *auth.Permissions, req admin.FindRequest) (admin.Findings, error) {
-	return a.findMessage(ctx, caller, req, nil)
+	return a.findMessage(ctx, caller, req, new(pb.FindRequest))
 }
 
-// Find is like Admin.Find, but covers only the user's own subscriptions and the queues that the user may receive from.
+// Find is like Admin.Find, but covers only the user's own subscriptions and the queues that the user may receive from. In
+// another dead-letter queue, it covers the user's own dead letters.
 func (v OwnerView) Find(ctx context.Context, req admin.FindRequest) (admin.Findings, error) {
-	return v.admin.findMessage(ctx, v.user, req, &v.user.User)
+	find := &pb.FindRequest{Owner: &v.user.User}
+	address := model.CanonicalQueue(req.Address)
+	if model.CanonicalQueue(req.DeadLettersOf) != "" && !v.visible(admin.QueueOwner, address) {
+		policy, err := v.admin.Policy(ctx)
+		if err != nil {
+			return admin.Findings{}, err
+		}
+		// Until the upgrade is finished, an older leader would search the letters of all users.
+		if v.usesDeadLetterQueue(&policy.Policy, address) && !policy.HasBuiltinSizes() {
+			find.LettersOf, find.Origins = v.user.User, v.user.Patterns(auth.Receive)
+		}
+	}
+	return v.admin.findMessage(ctx, v.user, req, find)
 }
 
+// findMessage completes find from req, and sends it to the shard.
 func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req admin.FindRequest,
-	owner *string) (page admin.Findings, err error) {
+	find *pb.FindRequest) (page admin.Findings, err error) {
 	defer a.translate(ctx, &err)
 	address := model.CanonicalQueue(req.Address)
 	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
 	// If the permission is missing and the address is also invalid, the error depends on the caller. Admin.Find returns the
-	// validation error below. OwnerView.Find, which sets owner and serves users without an admin role, only says that access is
+	// validation error below. OwnerView.Find, which sets Owner and serves users without an admin role, only says that access is
 	// denied.
-	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {
-		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
+	denial := caller.Check(auth.Receive, address)
+	if denial != nil && find.LettersOf == "" && (isValid || find.Owner != nil) {
+		return page, admin.Errorf(admin.ErrForbidden, "%v", denial)
 	}
 	if !isValid {
 		return page, invalidf("address: %.200q is not one address; name the one that the message was published to", address)
 	}
-	find := &pb.FindRequest{
-		Address: address, Seq: req.Seq, AfterSub: req.After, Owner: owner,
-		DeadLettersOf: model.CanonicalQueue(req.DeadLettersOf), OriginalSeq: req.OriginalSeq,
-	}
+	find.Address, find.Seq, find.AfterSub = address, req.Seq, req.After
+	find.DeadLettersOf, find.OriginalSeq = model.CanonicalQueue(req.DeadLettersOf), req.OriginalSeq
 	switch {
 	case req.MessageID == "" && req.Seq == 0 && req.OriginalSeq == 0:
 		return page, invalidf("message-id and seq are both missing; give one of them")
@@ -70,7 +83,7 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 		page.Findings = append(page.Findings, admin.Finding{
 			Seq: f.Message.Seq, ID: f.Sub, Name: f.Name, Owner: f.Owner,
 			State: f.Message.State, Conditional: f.Conditional, DropState: f.DropState, DropInfo: dropInfo(f.Message),
-			Replayable: f.Replayable, DeadLetterSource: f.DeadLetterSource, DeadLetterReason: f.DeadLetterReason,
+			ReplayFrom: f.ReplayFrom, DeadLetterSource: f.DeadLetterSource, DeadLetterReason: f.DeadLetterReason,
 		})
 	}
 	return page, nil

@@ -56,9 +56,9 @@ func (a *Admin) Losses(ctx context.Context, req admin.LossesRequest) (admin.Loss
 	return a.losses(ctx, req, new(pb.LossesRequest))
 }
 
-// Losses sums up the drops of the visible subscriptions.
+// Losses sums up the drops of the visible subscriptions. As for Admin.Drops, the user needs the receive permission.
 func (v OwnerView) Losses(ctx context.Context, req admin.LossesRequest) (admin.Losses, error) {
-	return v.admin.losses(ctx, req, &pb.LossesRequest{Viewer: &v.user.User, ViewerQueues: v.user.Patterns(auth.Receive)})
+	return v.admin.losses(ctx, req, &pb.LossesRequest{Viewer: &v.user.User, ViewerPatterns: v.user.Patterns(auth.Receive)})
 }
 
 // losses completes query from req, and sends it to the shards.

@@ -218,11 +218,11 @@ type LossesRequest struct {
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	// owner, if not empty, selects the subscriptions of one owner.
 	Owner string `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
-	// viewer restricts the response to this user's subscriptions, and to the queues that match a pattern in viewer_queues.
-	Viewer        *string  `protobuf:"bytes,4,opt,name=viewer,proto3,oneof" json:"viewer,omitempty"`
-	ViewerQueues  []string `protobuf:"bytes,5,rep,name=viewer_queues,json=viewerQueues,proto3" json:"viewer_queues,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// viewer restricts the response to this user's subscriptions and to queues, and to the addresses that match viewer_patterns.
+	Viewer         *string  `protobuf:"bytes,4,opt,name=viewer,proto3,oneof" json:"viewer,omitempty"`
+	ViewerPatterns []string `protobuf:"bytes,5,rep,name=viewer_patterns,json=viewerPatterns,proto3" json:"viewer_patterns,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *LossesRequest) Reset() {
@@ -283,9 +283,9 @@ func (x *LossesRequest) GetViewer() string {
 	return ""
 }
 
-func (x *LossesRequest) GetViewerQueues() []string {
+func (x *LossesRequest) GetViewerPatterns() []string {
 	if x != nil {
-		return x.ViewerQueues
+		return x.ViewerPatterns
 	}
 	return nil
 }
@@ -489,13 +489,13 @@ const file_accounts_proto_rawDesc = "" +
 	"\n" +
 	"UsersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xb7\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xbb\x01\n" +
 	"\rLossesRequest\x12-\n" +
 	"\x06filter\x18\x01 \x01(\v2\x15.posthouse.DropFilterR\x06filter\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x1b\n" +
-	"\x06viewer\x18\x04 \x01(\tH\x00R\x06viewer\x88\x01\x01\x12#\n" +
-	"\rviewer_queues\x18\x05 \x03(\tR\fviewerQueuesB\t\n" +
+	"\x06viewer\x18\x04 \x01(\tH\x00R\x06viewer\x88\x01\x01\x12'\n" +
+	"\x0fviewer_patterns\x18\x05 \x03(\tR\x0eviewerPatternsB\t\n" +
 	"\a_viewer\"\xe6\x01\n" +
 	"\x0eLossesResponse\x121\n" +
 	"\x04rows\x18\x01 \x03(\v2\x1d.posthouse.LossesResponse.RowR\x04rows\x12\x14\n" +

@@ -15,10 +15,8 @@ func (g *DropGroup) Add(part *DropGroup) {
 	g.RecoverableBytes += part.RecoverableBytes
 	g.Redelivered += part.Redelivered
 	g.Moved += part.Moved
+	g.UpperBound = g.UpperBound || part.UpperBound
 }
 
 // earliest returns the lower of two times or seqs, of which 0 means "none".
 func earliest[T int64 | uint64](a, b T) T { return min(cmp.Or(a, b), cmp.Or(b, a)) }
-
-// Missing returns the number of messages that were neither redelivered nor moved to or from a dead-letter queue.
-func (g *DropGroup) Missing() uint64 { return g.Messages - g.Redelivered - g.Moved }

@@ -236,8 +236,10 @@ type DropGroup struct {
 	RecoverableBytes uint64 `protobuf:"varint,11,opt,name=recoverable_bytes,json=recoverableBytes,proto3" json:"recoverable_bytes,omitempty"`
 	// totals_only means that the drop log has only these sums left, and no longer identifies the individual messages.
 	TotalsOnly bool `protobuf:"varint,12,opt,name=totals_only,json=totalsOnly,proto3" json:"totals_only,omitempty"`
-	// replay_from is the seq of the first erased message that a seek can get back from a history, or 0.
-	ReplayFrom    uint64 `protobuf:"varint,400,opt,name=replay_from,json=replayFrom,proto3" json:"replay_from,omitempty"`
+	// replay_from is the target of a seek that gets erased messages back from a history and skips no message, or 0.
+	ReplayFrom uint64 `protobuf:"varint,400,opt,name=replay_from,json=replayFrom,proto3" json:"replay_from,omitempty"`
+	// upper_bound means that the figures include a sum that lies partly outside the filter's period.
+	UpperBound    bool `protobuf:"varint,401,opt,name=upper_bound,json=upperBound,proto3" json:"upper_bound,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -361,6 +363,13 @@ func (x *DropGroup) GetReplayFrom() uint64 {
 		return x.ReplayFrom
 	}
 	return 0
+}
+
+func (x *DropGroup) GetUpperBound() bool {
+	if x != nil {
+		return x.UpperBound
+	}
+	return false
 }
 
 // RedeliverRequest appends copies of a page of recoverable messages to the subscription's backlog, in order. The leader
@@ -597,7 +606,7 @@ const file_drops_proto_rawDesc = "" +
 	"\x06groups\x18\x01 \x03(\v2\x14.posthouse.DropGroupR\x06groups\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\x12*\n" +
 	"\x05total\x18\x03 \x01(\v2\x14.posthouse.DropGroupR\x05total\x12\x1a\n" +
-	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xf5\x02\n" +
+	"\bshortage\x18\x04 \x01(\tR\bshortage\"\x97\x03\n" +
 	"\tDropGroup\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x03R\x05first\x12\x12\n" +
@@ -614,7 +623,9 @@ const file_drops_proto_rawDesc = "" +
 	"\vtotals_only\x18\f \x01(\bR\n" +
 	"totalsOnly\x12 \n" +
 	"\vreplay_from\x18\x90\x03 \x01(\x04R\n" +
-	"replayFrom\"\xa5\x02\n" +
+	"replayFrom\x12 \n" +
+	"\vupper_bound\x18\x91\x03 \x01(\bR\n" +
+	"upperBound\"\xa5\x02\n" +
 	"\x10RedeliverRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +

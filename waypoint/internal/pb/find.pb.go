@@ -39,6 +39,9 @@ type FindRequest struct {
 	// the selector, if any. With original_seq, the dead letter must also have had that seq.
 	DeadLettersOf string `protobuf:"bytes,400,opt,name=dead_letters_of,json=deadLettersOf,proto3" json:"dead_letters_of,omitempty"`
 	OriginalSeq   uint64 `protobuf:"varint,401,opt,name=original_seq,json=originalSeq,proto3" json:"original_seq,omitempty"`
+	// With dead_letters_of, these fields restrict the search to one user's dead letters, as in PeekRequest. Needs feature level 3.
+	LettersOf     string   `protobuf:"bytes,402,opt,name=letters_of,json=lettersOf,proto3" json:"letters_of,omitempty"`
+	Origins       []string `protobuf:"bytes,403,rep,name=origins,proto3" json:"origins,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -120,6 +123,20 @@ func (x *FindRequest) GetOriginalSeq() uint64 {
 		return x.OriginalSeq
 	}
 	return 0
+}
+
+func (x *FindRequest) GetLettersOf() string {
+	if x != nil {
+		return x.LettersOf
+	}
+	return ""
+}
+
+func (x *FindRequest) GetOrigins() []string {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
 }
 
 // FindResponse responds to FindRequest.
@@ -211,7 +228,7 @@ type Finding struct {
 	Message     *PeekedMessage `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	DropState   string         `protobuf:"bytes,5,opt,name=drop_state,json=dropState,proto3" json:"drop_state,omitempty"`
 	Conditional bool           `protobuf:"varint,6,opt,name=conditional,proto3" json:"conditional,omitempty"`
-	Replayable  bool           `protobuf:"varint,400,opt,name=replayable,proto3" json:"replayable,omitempty"`
+	ReplayFrom  uint64         `protobuf:"varint,400,opt,name=replay_from,json=replayFrom,proto3" json:"replay_from,omitempty"`
 	// With FindRequest.dead_letters_of, these fields say which subscription has dead-lettered the message, and why.
 	DeadLetterSource string `protobuf:"bytes,401,opt,name=dead_letter_source,json=deadLetterSource,proto3" json:"dead_letter_source,omitempty"`
 	DeadLetterReason string `protobuf:"bytes,402,opt,name=dead_letter_reason,json=deadLetterReason,proto3" json:"dead_letter_reason,omitempty"`
@@ -291,11 +308,11 @@ func (x *Finding) GetConditional() bool {
 	return false
 }
 
-func (x *Finding) GetReplayable() bool {
+func (x *Finding) GetReplayFrom() uint64 {
 	if x != nil {
-		return x.Replayable
+		return x.ReplayFrom
 	}
-	return false
+	return 0
 }
 
 func (x *Finding) GetDeadLetterSource() string {
@@ -317,7 +334,7 @@ var File_find_proto protoreflect.FileDescriptor
 const file_find_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"find.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\"\xe4\x01\n" +
+	"find.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\"\x9f\x02\n" +
 	"\vFindRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\tR\bselector\x12\x10\n" +
@@ -325,14 +342,17 @@ const file_find_proto_rawDesc = "" +
 	"\tafter_sub\x18\x04 \x01(\x04R\bafterSub\x12\x19\n" +
 	"\x05owner\x18\x05 \x01(\tH\x00R\x05owner\x88\x01\x01\x12'\n" +
 	"\x0fdead_letters_of\x18\x90\x03 \x01(\tR\rdeadLettersOf\x12\"\n" +
-	"\foriginal_seq\x18\x91\x03 \x01(\x04R\voriginalSeqB\b\n" +
+	"\foriginal_seq\x18\x91\x03 \x01(\x04R\voriginalSeq\x12\x1e\n" +
+	"\n" +
+	"letters_of\x18\x92\x03 \x01(\tR\tlettersOf\x12\x19\n" +
+	"\aorigins\x18\x93\x03 \x03(\tR\aoriginsB\b\n" +
 	"\x06_owner\"\xc3\x01\n" +
 	"\fFindResponse\x12.\n" +
 	"\bfindings\x18\x01 \x03(\v2\x12.posthouse.FindingR\bfindings\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12$\n" +
 	"\x0enext_after_sub\x18\x03 \x01(\x04R\fnextAfterSub\x12\x1a\n" +
 	"\bsearched\x18\x04 \x01(\x04R\bsearched\x12-\n" +
-	"\x12dead_letter_queues\x18\x90\x03 \x03(\tR\x10deadLetterQueues\"\xb9\x02\n" +
+	"\x12dead_letter_queues\x18\x90\x03 \x03(\tR\x10deadLetterQueues\"\xba\x02\n" +
 	"\aFinding\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -340,10 +360,9 @@ const file_find_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\v2\x18.posthouse.PeekedMessageR\amessage\x12\x1d\n" +
 	"\n" +
 	"drop_state\x18\x05 \x01(\tR\tdropState\x12 \n" +
-	"\vconditional\x18\x06 \x01(\bR\vconditional\x12\x1f\n" +
-	"\n" +
-	"replayable\x18\x90\x03 \x01(\bR\n" +
-	"replayable\x12-\n" +
+	"\vconditional\x18\x06 \x01(\bR\vconditional\x12 \n" +
+	"\vreplay_from\x18\x90\x03 \x01(\x04R\n" +
+	"replayFrom\x12-\n" +
 	"\x12dead_letter_source\x18\x91\x03 \x01(\tR\x10deadLetterSource\x12-\n" +
 	"\x12dead_letter_reason\x18\x92\x03 \x01(\tR\x10deadLetterReasonB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 

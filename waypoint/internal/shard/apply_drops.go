@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"time"
@@ -19,6 +20,13 @@ import (
 const (
 	extentPeriod          = 10 * time.Second
 	compactedExtentPeriod = time.Hour // used instead when the log has too many extents (dropWriter.shrink)
+)
+
+// The drops that seeks have replayed are summed up by cause and by the day of the drop, so that a filter by time can tell
+// incidents apart. If a cause has too many such sums, the oldest two merge.
+const (
+	replayedPeriod  = 24 * time.Hour
+	maxReplayedSums = 8
 )
 
 // ensureDropLog returns the drop log of c, creating it if necessary.
@@ -83,6 +91,9 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 	ac.dropsOf(c).add(c.newExtent(r, cause, ac.m.time))
 	if !ac.isMoved(c.sub, r) {
 		c.noteDrop(cause, ac.m.time)
+	}
+	if cause == model.CauseExpired && r.From <= c.seeks.lastHead {
+		ac.dropsOf(c).discountExpired(r.Totals())
 	}
 }
 
@@ -231,13 +242,26 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 		removed = removed.Add(part.Totals())
 		if w.ac.seekKeepsLosses() && part.After != part.Before {
 			part.From, part.Through = 0, 0 // see FoldedDrops.IsReplayed
-			if part.State != DropMoved {
+			if part.State != DropMoved && part.Cause != model.CauseExpired {
 				part.State = DropRedelivered
 			}
 			w.fold(part)
 		}
 	}
 	return removed
+}
+
+// discountExpired is called when messages from before the last seek expire. An expired message that a seek returns to the backlog
+// is never delivered. It stays in a sum of replayed drops until it expires again, and must then leave that sum to be listed once.
+func (w dropWriter) discountExpired(again Totals) {
+	for i := range w.Folded {
+		if f := &w.Folded[i]; f.IsReplayed() && f.Cause == model.CauseExpired && again.Messages > 0 && f.Totals.Messages > f.Moved {
+			part := Totals{Messages: min(again.Messages, f.Totals.Messages-f.Moved), Bytes: min(again.Bytes, f.Totals.Bytes)}
+			f.Totals = f.Totals.Sub(part)
+			again = again.Sub(part)
+			w.ac.touch(w.c, dirtyDropSums)
+		}
+	}
 }
 
 // shrink reduces the log by n extents. It first merges extents within compactedExtentPeriod, which loses only the precision of
@@ -271,23 +295,33 @@ func (w dropWriter) shrink(n uint64) {
 // fold adds the totals of a deleted extent to the FoldedDrops of its cause.
 func (w dropWriter) fold(extent DropExtent) {
 	w.ac.touch(w.c, dirtyDropSums)
-	i := slices.IndexFunc(w.Folded, func(f FoldedDrops) bool { return f.Cause == extent.Cause && f.IsReplayed() == (extent.Through == 0) })
-	if i < 0 {
-		i = len(w.Folded)
-		w.Folded = append(w.Folded, FoldedDrops{Cause: extent.Cause, From: extent.From, First: extent.First})
+	sum := FoldedDrops{
+		From: extent.From, Through: extent.Through, First: extent.First, Last: extent.Last, Cause: extent.Cause, Totals: extent.Totals(),
 	}
-	f := &w.Folded[i]
-	f.From = min(f.From, extent.From)
-	f.Through = max(f.Through, extent.Through)
-	f.First = min(f.First, extent.First)
-	f.Last = max(f.Last, extent.Last)
-	f.Totals = f.Totals.Add(extent.Totals())
 	switch extent.State {
 	case DropRedelivered:
-		f.Redelivered += extent.Totals().Messages
+		sum.Redelivered = sum.Totals.Messages
 	case DropMoved:
-		f.Moved += extent.Totals().Messages
+		sum.Moved = sum.Totals.Messages
 	}
+	var others []int // the sums of the same kind for other days
+	for i := range w.Folded {
+		f := &w.Folded[i]
+		if f.Cause != sum.Cause || f.IsReplayed() != sum.IsReplayed() {
+			continue
+		}
+		if day := replayedPeriod.Milliseconds(); !f.IsReplayed() || f.Last/day == sum.Last/day {
+			f.add(sum)
+			return
+		}
+		others = append(others, i)
+	}
+	if len(others) >= maxReplayedSums {
+		slices.SortStableFunc(others, func(i, j int) int { return cmp.Compare(w.Folded[i].Last, w.Folded[j].Last) })
+		w.Folded[others[0]].add(w.Folded[others[1]])
+		w.Folded = slices.Delete(w.Folded, others[1], others[1]+1)
+	}
+	w.Folded = append(w.Folded, sum)
 }
 
 func (ac *applyContext) editDrops(item int, x *EditDrops) {

@@ -55,7 +55,7 @@ type DropExtent struct {
 }
 
 // FoldedDrops is the sum of the extents of one cause that were removed to shrink a drop log. The folded messages are not
-// recoverable. The extents that seeks have returned to the backlog have a sum of their own (IsReplayed).
+// recoverable. The extents that seeks have returned to the backlog have sums of their own (IsReplayed).
 type FoldedDrops struct {
 	From, Through      uint64 // the lowest and highest seq of the folded extents
 	First, Last        int64  // the times of the earliest and latest folded drop
@@ -67,6 +67,16 @@ type FoldedDrops struct {
 // IsReplayed reports whether seeks have returned the messages to the backlog. Such a sum has no seqs, because the log describes
 // only what has happened to the messages since.
 func (f *FoldedDrops) IsReplayed() bool { return f.Through == 0 }
+
+func (f *FoldedDrops) add(other FoldedDrops) {
+	f.From = min(f.From, other.From)
+	f.Through = max(f.Through, other.Through)
+	f.First = min(f.First, other.First)
+	f.Last = max(f.Last, other.Last)
+	f.Totals = f.Totals.Add(other.Totals)
+	f.Redelivered += other.Redelivered
+	f.Moved += other.Moved
+}
 
 // A drop log sorts its extents into tiers, by how important they are to keep. When the log must shrink, the extents of the lowest
 // tier are folded first.

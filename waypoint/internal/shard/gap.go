@@ -190,6 +190,9 @@ func (g *gap) cutAt(to Position, log *DropLog) {
 		}
 		causes := p.causes()
 		if log.reportedBetween(p.From, before, p.After) != causes {
+			if causes[model.CauseSeek] > 0 {
+				continue // already marked, and marking it again would hide more of the true causes
+			}
 			mayReturn := min(p.Messages, p.After-to.Totals.Messages)
 			model.SubtractCauses(&causes, mayReturn, p.dominant)
 			causes[model.CauseSeek] += mayReturn

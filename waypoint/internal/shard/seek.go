@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"cmp"
+
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -13,7 +15,8 @@ import (
 // the feed follow their own rules; see copies.go.
 //
 // From storage.SafeDefaultsLevel, a seek lowers no figure for losses. The losses of earlier generations are kept beside the
-// counters (seeks.earlierLosses), and the drop log counts the dropped messages that return to the backlog as redelivered.
+// counters (seeks.earlierLosses), and the drop log counts the dropped messages that return to the backlog as redelivered,
+// unless they have expired (dropWriter.discountExpired).
 //
 // A delivery is identified by the message's seq (sequence number) and by the number of earlier delivery attempts. A seek adds an
 // attempt to every message that may have been delivered. As a result, every leader ignores outcomes from before the seek, and no
@@ -158,12 +161,15 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	}
 	c.gap.rewind(x.To.Seq)
 	losses := c.losses()
-	var returned Totals
 	if c.drops != nil {
 		ac.logDroppedWhileSuspended(c, c.feed.head)
-		if ac.seekKeepsLosses() {
-			c.gap.cutAt(x.To, c.drops)
-		}
+	}
+	if ac.seekKeepsLosses() {
+		// An empty drop log is nil only on a replica that has restarted, so both must give the same result.
+		c.gap.cutAt(x.To, cmp.Or(c.drops, new(DropLog)))
+	}
+	var returned Totals
+	if c.drops != nil {
 		returned = ac.dropsOf(c).rewind(x.To, copies)
 	}
 	// The counters restart. The high-water mark (the highest seq that may have been delivered) must not fall, so that the

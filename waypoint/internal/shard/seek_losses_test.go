@@ -66,6 +66,83 @@ func TestG06SeekCountsTheDropsOfASuspensionOnce(t *testing.T) {
 	}
 }
 
+func TestG18SeekCutsTheGapAlikeAfterARestart(t *testing.T) {
+	store := openStore(t)
+	var gaps [2]model.Gap
+	for i := range gaps {
+		r := newReplica(t, store, uint32(i+1))
+		r.createCursor(1, "a", model.Limits{})
+		r.createCursor(2, "b", model.Limits{})
+		stream, start := r.openStream(), r.cursor(1).Floor
+		r.publish(stream, "b", 0)
+		m := r.publish(stream, "a", 0, 0, 0)
+		// The range begins at the seq of b's message, so the first seek empties the drop log but leaves the gap.
+		r.dropRange(between(start, m[1].end()), model.CauseMaxMessages)
+		to := Position{Seq: m[0].Through - 1, Totals: m[0].Before}
+		seek := Command{Seek: []Seek{{Sub: 1, ID: r.index, To: to}}}
+		r.doBytes(seek.EncodeAt(nil, storage.ForkInheritanceLevel))
+		if r.logged().Messages != 0 || r.cursor(1).Gap.Messages != 2 {
+			t.Fatalf("logged %v, gap %+v; want only the gap to have the drops", r.logged(), r.cursor(1).Gap)
+		}
+		if i == 1 {
+			r.restart()
+		}
+		r.seekAt(storage.SafeDefaultsLevel, to)
+		gaps[i] = r.cursor(1).Gap
+	}
+	if gaps[0].Causes != gaps[1].Causes {
+		t.Errorf("the gap is %+v, but %+v after a restart", gaps[0], gaps[1])
+	}
+}
+
+func TestG06RepeatedSeekKeepsTheCausesOfTheGap(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	r.createCursor(1, "a", model.Limits{})
+	m := r.publish(r.openStream(), "a", make([]int, 10)...)
+	r.dropRange(over(m[0], m[8]), model.CauseMaxMessages)
+	r.mustApply(Command{AckGap: []*AckGap{{Sub: 1, Version: 1}}})
+	for range 2 {
+		r.seekAt(storage.SafeDefaultsLevel, m[6].end())
+		if gap := r.cursor(1).Gap; gap.Causes[model.CauseMaxMessages] != 6 {
+			t.Errorf("the gap is %+v, want 6 drops for max-messages", gap)
+		}
+	}
+}
+
+func TestG17ExpiredMessagesAreListedOnceAfterASeek(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	r.createCursor(1, "a", model.Limits{})
+	m := r.publish(r.openStream(), "a", make([]int, 5)...)
+	expired := over(m[1], m[3])
+	for range 3 {
+		r.dropRange(expired, model.CauseExpired)
+		r.checkRestore()
+		before := r.logged()
+		r.seekAt(storage.SafeDefaultsLevel, m[0].begin())
+		if sums := r.DropLog(1).Folded; before != expired.Totals() || r.logged() != before || sums[0].Redelivered != 0 {
+			t.Fatalf("logged %v, and after the seek %+v; want %v, none redelivered", before, sums, expired.Totals())
+		}
+	}
+}
+
+func TestG17ReplayedDropsKeepTheirDay(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	r.createCursor(1, "a", model.Limits{})
+	m := r.publish(r.openStream(), "a", make([]int, 2)...)
+	for range maxReplayedSums + 2 {
+		r.now += replayedPeriod.Milliseconds()
+		r.dropRange(m[0], model.CauseMaxMessages)
+		r.seekAt(storage.SafeDefaultsLevel, m[0].begin())
+	}
+	var got []uint64
+	for _, f := range r.DropLog(1).Folded {
+		got = append(got, f.Redelivered)
+	}
+	if want := []uint64{3, 1, 1, 1, 1, 1, 1, 1}; !slices.Equal(got, want) {
+		t.Errorf("the sums have %v messages, want %v", got, want)
+	}
+}
+
 // After a seek, the gap has exactly the unacknowledged drops before the target, or is marked as an upper bound. It is always
 // exact if the messages were dropped in order.
 func TestG06GapAfterASeekIsExactOrAnUpperBound(t *testing.T) {

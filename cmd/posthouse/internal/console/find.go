@@ -11,7 +11,7 @@ import (
 // the form.
 type findPage struct {
 	Found     admin.Findings
-	Remaining []admin.FindRequest // the searches of Found.DeadLetterQueues
+	Remaining []admin.FindRequest // the searches of Found.DeadLetterQueues, if the page has ended before them
 	Error     error
 }
 
@@ -25,11 +25,16 @@ func loadFind(r *request) (any, error) {
 		DeadLettersOf: r.Query("dead-letters-of"), OriginalSeq: original,
 	}
 	p := findPage{Error: cmp.Or(seqErr, afterErr, originalErr)}
+	proceed := true
 	if p.Error == nil && req.Address != "" {
 		start := time.Now()
 		p.Found, p.Error = r.api.FindAll(r.ctx, req, func(soFar admin.Findings) bool {
-			return len(soFar.Findings) < peekCount && time.Since(start) < searchTime
+			proceed = len(soFar.Findings) < peekCount && time.Since(start) < searchTime
+			return proceed
 		})
+	}
+	if proceed {
+		return p, nil // any queue that is left has refused the search
 	}
 	for _, queue := range p.Found.DeadLetterQueues {
 		p.Remaining = append(p.Remaining, req.InDeadLetterQueue(queue))

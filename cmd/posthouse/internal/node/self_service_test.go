@@ -134,6 +134,21 @@ func TestG13OwnerReadsAndRequeuesOnlyItsOwnDeadLetters(t *testing.T) {
 		len(page.Messages) != 0 || page.Next != 0 || page.Searched != 4 {
 		t.Errorf("a selector reveals another user's letters: %+v, %v", page, err)
 	}
+	for address, want := range map[string]int{"shop.a": 0, "shop.b": 1} {
+		page, err := api.Peek(ctx, admin.PeekRequest{Name: "dead"})
+		n.succeeds(page, err)
+		for _, m := range page.Messages {
+			if m.DeadLetter.Address != address {
+				continue
+			}
+			find := admin.FindRequest{Address: "dead", DeadLettersOf: address, OriginalSeq: m.DeadLetter.Seq}
+			if found, err := bob.Find(ctx, find); err != nil || len(found.Findings) != want {
+				t.Errorf("bob finds %+v among the letters of %s, want %d: %v", found, address, want, err)
+			}
+			n.refuses(admin.ErrForbidden, "may not receive")(stranger.Find(ctx, find))
+			n.refuses(admin.ErrForbidden, "may not receive")(bob.Find(ctx, admin.FindRequest{Address: "dead", Seq: m.Seq}))
+		}
+	}
 	if queues, err := bob.DeadLetterQueues(ctx); err != nil || len(queues) != 2 || queues[0].Address != "dead" || queues[1].Subscription != nil {
 		t.Errorf("bob's dead-letter queues are %+v: %v", queues, err)
 	}

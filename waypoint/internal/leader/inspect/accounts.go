@@ -65,7 +65,7 @@ func (r *Reader) Losses(req *pb.LossesRequest) *pb.LossesResponse {
 		for cause, part := range selectDrops(drops, log.Extents, log.Folded) {
 			totals[cause].Add(part)
 			sums[cause].dropped += part.Messages
-			sums[cause].missing += part.Missing()
+			sums[cause].missing += part.Messages - part.Redelivered - part.Moved
 		}
 		for cause, sum := range &sums {
 			if sum.dropped > 0 {
@@ -101,12 +101,14 @@ func isRequested(log *shard.LoggedDrops, req *pb.LossesRequest) bool {
 		return false
 	case req.Viewer == nil:
 		return true
-	case log.Owner == model.QueueOwner:
-		return model.EveryElement(log.Address, func(address string) bool {
-			return slices.ContainsFunc(req.ViewerQueues, func(pattern string) bool { return model.Match(pattern, address) })
-		})
+	case log.Owner != model.QueueOwner && log.Owner != *req.Viewer:
+		return false
 	}
-	return log.Owner == *req.Viewer
+	// This is the test of auth.Permissions.Check.
+	return model.EveryElement(log.Address, func(address string) bool {
+		matches := func(pattern string) bool { return model.Match(pattern, address) }
+		return model.IsUnbound(address) || slices.ContainsFunc(req.ViewerPatterns, matches)
+	})
 }
 
 func backlogName(id shard.Identity) *pb.BacklogName {

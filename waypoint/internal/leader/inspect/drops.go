@@ -22,7 +22,7 @@ const groupPeriod = 10 * time.Minute
 // the latest rpc.MaxDropGroups groups, oldest first, and the total of all groups.
 func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDropsResponse {
 	drops := message.NewDrops(r.machine, r.clock, cur, filter)
-	replayableAfter := replay.ReplayableAfter(r.machine, cur)
+	replayFrom := replay.Hint(r.machine, cur)
 	type key struct {
 		cause      model.Cause
 		period     int64
@@ -33,8 +33,8 @@ func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDro
 	for cause, part := range selectDrops(drops, drops.Extents, drops.Folded) {
 		hasErased := part.Messages > part.Recoverable+part.Redelivered+part.Moved
 		// A seek does not replay messages whose TTL has expired.
-		if hasErased && part.Through > replayableAfter && cause != model.CauseExpired {
-			part.ReplayFrom = max(part.From, replayableAfter+1)
+		if hasErased && cause != model.CauseExpired {
+			part.ReplayFrom = replayFrom(part.From, part.Through)
 		}
 		k := key{cause, part.First / groupPeriod.Milliseconds(), part.TotalsOnly}
 		if byKey[k] == nil {
@@ -86,7 +86,8 @@ func selectDrops(drops *message.Drops, extents iter.Seq[shard.DropExtent], folde
 				First: f.First, Last: f.Last, From: f.From, Through: f.Through,
 				Messages: f.Totals.Messages, Bytes: f.Totals.Bytes, Redelivered: f.Redelivered, Moved: f.Moved, TotalsOnly: !f.IsReplayed(),
 			}
-			if drops.Selects(f.Cause, f.First, f.Last) && !yield(f.Cause, &part) {
+			part.UpperBound = !drops.Selects(f.Cause, f.First, f.First) || !drops.Selects(f.Cause, f.Last, f.Last)
+			if part.Messages > 0 && drops.Selects(f.Cause, f.First, f.Last) && !yield(f.Cause, &part) {
 				return
 			}
 		}

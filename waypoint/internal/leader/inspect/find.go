@@ -132,6 +132,7 @@ func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.F
 	if err != nil {
 		return nil, err
 	}
+	search.LettersOf, search.Origins = req.LettersOf, req.Origins
 	bySeq := req.Selector == "" && req.DeadLettersOf == ""
 	var last uint64
 	err = r.scanFeeds(feeds, req.Seq, func(m shard.Message) bool {
@@ -271,7 +272,9 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 		f.Conditional = !inFeed
 		// A seek replays neither copies nor messages whose TTL has expired.
 		isReplayed := m.Copy == nil && extent.Cause != model.CauseExpired
-		f.Replayable = f.DropState == "erased" && isReplayed && m.Seq > replay.ReplayableAfter(r.machine, cur)
+		if f.DropState == "erased" && isReplayed {
+			f.ReplayFrom = replay.Hint(r.machine, cur)(m.Seq, m.Seq)
+		}
 	case isSettled && isFolded:
 		f.Message.State = rpc.MessageUnknown
 	case isSettled:

@@ -79,13 +79,22 @@ func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur 
 	return t
 }
 
-// ReplayableAfter returns the seq after which a seek of cur can replay every message, or math.MaxUint64 if no history retains
-// the cursor's messages. It may be called on any goroutine.
-func ReplayableAfter(m *shard.Machine, cur *shard.Cursor) uint64 {
-	if t := NewTarget(m, nil, nil, cur, false); t.retained {
-		return t.completeAfter()
+// Hint returns a function that suggests the target for a seek of cur that replays the seqs from..through, as far as a history has
+// them. The function returns 0 if no seek can do that without dropping a part of the backlog. Hint may be called on any goroutine.
+func Hint(m *shard.Machine, cur *shard.Cursor) func(from, through uint64) uint64 {
+	t := NewTarget(m, nil, nil, cur, false)
+	after := t.completeAfter()
+	return func(from, through uint64) uint64 {
+		target := max(from, after+1)
+		if cur.Backlog.Messages > 0 {
+			// Under suspend and drop-newest, the dropped messages follow the backlog, so a seek to the first of them would skip it.
+			target = min(target, cur.Floor.Seq+1)
+		}
+		if !t.retained || through <= after || target <= after {
+			return 0
+		}
+		return target
 	}
-	return math.MaxUint64
 }
 
 // maxClockSkew is how far a requested time may lie in the future and still mean "latest".

@@ -78,6 +78,8 @@ Drops are recorded in runs of messages. If part of a run lies between --since an
 	return cmd
 }
 
+const upperBoundWarning = "warning: the figures are upper bounds, because they include totals that lie partly outside --since and --until"
+
 func printLosses(w io.Writer, l admin.Losses) {
 	defer printIncomplete(w, l.Incomplete)
 	if len(l.Causes) == 0 {
@@ -99,6 +101,9 @@ func printLosses(w io.Writer, l admin.Losses) {
 	if l.Omitted > 0 {
 		fmt.Fprintf(w, "the totals include %s; see --limit, --owner and --cause\n", human.Plural(l.Omitted, "further row"))
 	}
+	if slices.ContainsFunc(l.Causes, func(g admin.DropGroup) bool { return g.UpperBound }) {
+		fmt.Fprintln(w, upperBoundWarning)
+	}
 	for _, r := range l.Rows {
 		if !r.Deleted {
 			printReplayHint(w, admin.SubscriptionRef{Name: r.Name, Owner: r.Owner}, r.ReplayFrom)
@@ -106,7 +111,7 @@ func printLosses(w io.Writer, l admin.Losses) {
 	}
 }
 
-// printReplayHint says how to get erased messages back from a history, unless from, the first such message, is 0.
+// printReplayHint says how to get erased messages back from a history, unless from, the target of the seek, is 0.
 func printReplayHint(w io.Writer, ref admin.SubscriptionRef, from uint64) {
 	if from != 0 {
 		fmt.Fprintf(w, "the history still has erased messages: `%s --to %d` replays them, and all later messages\n",
@@ -141,6 +146,9 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 		fmt.Fprintf(w, "%s erased: too old, purged, beyond keep-dropped-bytes, or for lack of space\n", human.Count(erased))
 	}
 	printReplayHint(w, req.SubscriptionRef, d.Total.ReplayFrom)
+	if d.Total.UpperBound {
+		fmt.Fprintln(w, upperBoundWarning)
+	}
 	if slices.ContainsFunc(d.Groups, func(g admin.DropGroup) bool { return g.TotalsOnly }) {
 		fmt.Fprintln(w, "warning: only the number of some drops is left, because the nodes' memory for recording them was full")
 	}

@@ -79,8 +79,6 @@ func printFindings(w io.Writer, found admin.Findings) {
 	}
 	t.Flush()
 	for _, f := range found.Findings {
-		if f.Replayable {
-			printReplayHint(w, admin.SubscriptionRef{Name: f.Name, Owner: f.Owner}, f.Seq)
-		}
+		printReplayHint(w, admin.SubscriptionRef{Name: f.Name, Owner: f.Owner}, f.ReplayFrom)
 	}
 }

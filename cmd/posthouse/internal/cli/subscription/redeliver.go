@@ -78,10 +78,5 @@ func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest)
 	}
 	selected := human.Plural(done.Selected.Messages, "message")
 	printErr := env.Out.Printf(done, "%s %s of %s to %s\n", verb, human.Count(done.Redelivered), selected, req.Name)
-	// The hint is only advice, so a failure to list the drops does not fail the redelivery.
-	sameDrops := admin.DropsRequest{SubscriptionRef: req.SubscriptionRef, DropFilter: req.DropFilter}
-	if drops, err := env.Admin.Drops(cmd.Context(), sameDrops); err == nil {
-		printReplayHint(cmd.ErrOrStderr(), req.SubscriptionRef, drops.Total.ReplayFrom)
-	}
 	return cmp.Or(err, loss.OfRedelivery(done), printErr)
 }
