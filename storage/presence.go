@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	iofs "io/fs"
+	"maps"
 	"slices"
 	"strings"
 	"syscall"
@@ -35,7 +36,7 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 }
 
 // watchPresence starts a goroutine that terminates the process once the data directory, or a file that a restart needs,
-// is no longer at its path.
+// is no longer at its path. The exception is the identity file, which the goroutine writes again.
 func (s *Store) watchPresence() error {
 	// The Store never replaces these paths, so a different inode means outside interference. The files stay open, so their inodes
 	// cannot be reused. The other files come and go, so only their existence is checked.
@@ -49,29 +50,51 @@ func (s *Store) watchPresence() error {
 		known[s.path(name)] = id
 	}
 	check := func() {
+		// Look for the identity file first, so that the checks below show whether more has gone with it.
+		_, identityErr := s.space.fs.Stat(s.path(disk.Identity))
+		isSameDirectory := true
 		for path, want := range known {
 			// Fail only if the file is missing or was replaced. An error such as a lack of memory says nothing about the file.
 			id, err := identify(s.space.fs, path)
 			if errors.Is(err, iofs.ErrNotExist) || (err == nil && id != want) {
 				s.failMissing(path)
 			}
-		}
-		if _, err := s.space.fs.Stat(s.path(disk.Identity)); isNotExist(err) {
-			s.failMissing(s.path(disk.Identity))
+			isSameDirectory = isSameDirectory && err == nil && id == want
 		}
 		// Look twice, because Pebble may have replaced the file during the first look. It never reuses a name.
 		if name := s.missingStateFile(); name != "" && name == s.missingStateFile() {
 			s.failMissing(s.fs.PathJoin(s.path(disk.StateDir), name))
 		}
 		s.checkLogFiles()
+		if isNotExist(identityErr) && isSameDirectory {
+			s.restoreIdentity()
+		}
 	}
 	s.wg.Go(func() { s.every(s.cfg.SpaceInterval, check) })
 	return nil
 }
 
+// restoreIdentity writes the deleted identity file again. Terminating instead would turn a cleanup job that runs on every member
+// into the loss of the cluster, because no member can start without that file.
+func (s *Store) restoreIdentity() {
+	// The holder of the lock may be waiting for Close, which waits for this goroutine. The next check tries again.
+	if !s.identityMu.TryLock() {
+		return
+	}
+	defer s.identityMu.Unlock()
+	path := s.path(disk.Identity)
+	if err := s.identity.write(s.fs, s.cfg.Dir); err != nil {
+		s.cfg.Logger.Error("cannot write the identity file again", errAttr(err))
+		s.failMissing(path)
+		return
+	}
+	s.cfg.Logger.Warn("the identity file was deleted, and has been written again; find out what deletes files in the data directory",
+		"path", path)
+}
+
 // missingStateFile returns the name of a file that Pebble needs to open the state database and that its directory lacks, or "".
 func (s *Store) missingStateFile() string {
-	levels, tablesErr := s.stateDB.SSTables()
+	tables, tablesErr := backingTables(s.stateDB)
 	names, err := s.space.fs.List(s.path(disk.StateDir))
 	if tablesErr != nil || err != nil {
 		return "" // the error says nothing about the files
@@ -84,8 +107,8 @@ func (s *Store) missingStateFile() string {
 		return formatMarker + "*"
 	}
 	needed := []string{manifest}
-	for _, table := range slices.Concat(levels...) {
-		needed = append(needed, table.BackingSSTNum.String()+".sst")
+	for _, table := range slices.Sorted(maps.Keys(tables)) { // sorted, so that a second call names the same file
+		needed = append(needed, table+".sst")
 	}
 	slices.Sort(names)
 	for _, name := range needed {

@@ -23,6 +23,26 @@ func removeMatches(pattern string) func(dir string) error {
 	}
 }
 
+func TestG18DeletedIdentityIsWrittenAgain(t *testing.T) {
+	fatal := storagetest.NewFatal()
+	cfg := storage.Config{
+		Dir: t.TempDir(), Cluster: "cluster", Node: "node", Fatal: fatal.Func, Reserve: -1, SpaceInterval: 5 * time.Millisecond,
+	}
+	s := open(t, cfg)
+	before, path := s.Identity(), filepath.Join(cfg.Dir, "identity")
+	must(t, os.Remove(path))
+	for _, err := os.Stat(path); err != nil; _, err = os.Stat(path) {
+		must(t, s.Err())
+		time.Sleep(cfg.SpaceInterval)
+	}
+	must(t, s.Close())
+	s = open(t, cfg)
+	if after := s.Identity(); after.Replica != before.Replica || after.Epoch != before.Epoch+1 {
+		t.Errorf("a restart has changed the identity from %+v to %+v", before, after)
+	}
+	must(t, s.Close())
+}
+
 func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 	for name, lose := range map[string]func(dir string) error{
 		"deleted":     os.RemoveAll,
@@ -40,7 +60,6 @@ func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 		"sealed segment deleted":  removeMatches("log/*1.seg"),
 		"segment list deleted":    removeMatches("log/*.list"),
 		"state emptied":           removeMatches("state/*"),
-		"identity deleted":        removeMatches("identity"),
 		"table deleted":           removeMatches("state/*.sst"),
 		"manifest deleted":        removeMatches("state/MANIFEST-*"),
 		"manifest marker deleted": removeMatches("state/marker.manifest.*"),
