@@ -58,6 +58,12 @@ func (s *Set) Expiring(now time.Time) *x509.Certificate {
 	return firstExpiring(slices.Concat(s.current.Load().chains...), now)
 }
 
+// IsLeaf reports whether c is itself a certificate in use, rather than one of their CAs. Certificate.IsCA cannot tell, because
+// self-signed certificates often set it.
+func (s *Set) IsLeaf(c *x509.Certificate) bool {
+	return slices.ContainsFunc(s.current.Load().chains, func(chain []*x509.Certificate) bool { return c.Equal(chain[len(chain)-1]) })
+}
+
 // Expires returns the earliest expiry among the certificates in use and their CAs, and when the first warning begins.
 func (s *Set) Expires() (expiry, warning time.Time) {
 	var expiries, warnings []time.Time

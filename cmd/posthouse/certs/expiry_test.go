@@ -72,6 +72,8 @@ func TestExpiryCoversTheChainAndScalesWithTheLifetime(t *testing.T) {
 			}
 			if c := set.Expiring(warning.Add(time.Second)); c == nil || c.Subject.CommonName != tc.expiring {
 				t.Errorf("the warning is not about %q", tc.expiring)
+			} else if set.IsLeaf(c) != (tc.expiring == "leaf") {
+				t.Errorf("IsLeaf is wrong about %q", tc.expiring)
 			}
 		})
 	}

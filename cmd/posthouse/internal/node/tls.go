@@ -120,17 +120,19 @@ func (n *Node) certSets() map[string]*certs.Set {
 func (n *Node) certConditions() (conditions []admin.Condition) {
 	now := time.Now()
 	expiring, sections := map[string]*x509.Certificate{}, map[string][]string{} // by signature, because one file often serves all sections
+	isCA := map[string]bool{}
 	for section, set := range n.certSets() {
 		if c := set.Expiring(now); c != nil {
 			key := string(c.Signature)
 			expiring[key], sections[key] = c, append(sections[key], section+".tls")
+			isCA[key] = isCA[key] || !set.IsLeaf(c)
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(expiring)) {
 		c := expiring[key]
 		slices.Sort(sections[key])
 		subject := fmt.Sprintf("the certificate of node %s (%s)", n.cfg.Node, strings.Join(sections[key], ", "))
-		if c.IsCA {
+		if isCA[key] {
 			subject = fmt.Sprintf("the CA %q of %s", c.Subject, subject)
 		}
 		expiry := c.NotAfter.UTC().Format(time.RFC3339)
@@ -138,7 +140,7 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 		if now.After(c.NotAfter) {
 			condition = admin.CertificateExpired.Newf("%s expired at %s, so new connections fail", subject, expiry)
 		}
-		if c.IsCA {
+		if isCA[key] {
 			condition = condition.WithRemedy("replace the CA and the certificates that it has signed; the files are reloaded without a restart")
 		}
 		conditions = append(conditions, condition)
