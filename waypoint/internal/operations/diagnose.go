@@ -342,6 +342,9 @@ func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 
 // limitRemedy returns the remedy for a stall at a limit.
 func limitRemedy(s *pb.Stall) string {
+	if s.Detail == model.CauseExpired.String() {
+		return "consume faster, or set a dead-letter address and dead-letter-expired"
+	}
 	if rpc.IsFailureStall(s) {
 		return "check the consumers, or set a dead-letter address"
 	}
