@@ -93,7 +93,7 @@ func (g *Group) CaughtUp() bool {
 	return reached
 }
 
-// maxVoterLag is how long a voter may lack a committed entry and still be reported as caught up. When a quorum comes to need a
+// maxVoterLag is how long a voter may lack a committed entry before it reports that it lags. When a quorum comes to need a
 // voter, nothing is committed until that voter has made up its lag.
 const maxVoterLag = 2500 * time.Millisecond
 
@@ -108,19 +108,21 @@ func (g *Group) knownCommit() (commit uint64) {
 	return commit
 }
 
-// isDependable reports whether the other members may count on this replica, whose log ends at last (G18). That is stricter than
-// CaughtUp, which decides readiness: a node that lags or keeps crashing can still serve its clients.
-func (g *Group) isDependable(last uint64) bool {
-	keepsUp := last >= g.catchUp.committed.minIndex(time.Now(), g.knownCommit())
-	return keepsUp && g.CaughtUp() && !g.node.isCrashing()
+// isLagging reports whether this replica, whose log ends at last, lacks entries that were committed maxVoterLag ago. The other
+// members then do not count on it (G18). Lag does not affect CaughtUp, and so readiness, because the node can still serve clients.
+func (g *Group) isLagging(last uint64) bool {
+	return last < g.catchUp.committed.minIndex(time.Now(), g.knownCommit())
 }
 
 func (n *Node) isCrashing() bool { return time.Now().Before(n.cfg.CrashingUntil) }
 
+// LateVoters lists, by group ID, the nodes whose replicas lag without reporting it.
+type LateVoters map[uint32][]string
+
 // AwaitVoters waits until each live voter either has all that is committed now, or no longer reports that it has caught up.
 // Without the wait, a slow voter would look healthy for maxVoterLag after a burst of publishes. A node of an earlier release never
-// reports its lag, so the wait ends after a few seconds in any case.
-func (n *Node) AwaitVoters(ctx context.Context) {
+// reports its lag, so the wait ends after 3.5 seconds at most, and returns the voters that have done neither.
+func (n *Node) AwaitVoters(ctx context.Context) LateVoters {
 	ctx, cancel := context.WithTimeout(ctx, maxVoterLag+5*reportInterval)
 	defer cancel()
 	commits := map[*Group]uint64{}
@@ -128,10 +130,22 @@ func (n *Node) AwaitVoters(ctx context.Context) {
 		commits[g] = g.knownCommit()
 	}
 	n.peers.PollAll()
-	for g, commit := range commits {
-		isInDoubt := func(r Report) bool { return r.Voter && r.Live && r.CaughtUp && max(r.LastIndex, r.Applied) < commit }
-		n.peers.Await(ctx, func() bool { return !slices.ContainsFunc(g.Survey(), isInDoubt) })
-	}
+	late := LateVoters{}
+	n.peers.Await(ctx, func() bool {
+		clear(late)
+		for g, commit := range commits {
+			for _, r := range g.Survey() {
+				if r.Voter && r.Live && r.CaughtUp && max(r.LastIndex, r.Applied) < commit {
+					late[g.id] = append(late[g.id], r.Node)
+				}
+			}
+			if late[g.id] == nil {
+				delete(commits, g)
+			}
+		}
+		return len(late) == 0
+	})
+	return late
 }
 
 // isKnownVoter reports whether this replica is a committed voter, and every live voter knows that.

@@ -45,7 +45,7 @@ type Config struct {
 	// Zone names this node's failure domain (the nodes that may fail together), or is "". The replicas of a group are placed in
 	// distinct zones.
 	Zone string
-	// CrashingUntil is set if this node has crashed repeatedly. Until that time, its replicas do not report that they have caught up.
+	// CrashingUntil is set if this node has crashed repeatedly. Until that time, Report.CaughtUp is false for its replicas.
 	CrashingUntil time.Time
 
 	// Listener accepts connections from other nodes, and may be a TLS listener. Node.Close closes Listener.

@@ -61,7 +61,7 @@ func (g *Group) report() membership.GroupStatus {
 	}
 	s := g.Status()
 	r := membership.GroupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
-		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.isDependable(max(s.LastIndex, s.Applied))}
+		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp(), Lagging: g.isLagging(max(s.LastIndex, s.Applied))}
 	if g.instance() != nil {
 		for _, m := range g.Members() {
 			if m.Voter {
@@ -139,11 +139,11 @@ func (g *Group) Survey() []Report {
 	reports := g.reportsOf(members)
 	for i, r := range reports {
 		if r.Self {
-			reports[i].CaughtUp = own.CaughtUp
+			reports[i].Crashing = g.node.isCrashing()
+			reports[i].CaughtUp = own.KeepsUp() && !reports[i].Crashing
 			reports[i].Problem = own.Problem
 			reports[i].Transfer = own.Transfer
 			reports[i].Size = own.Size
-			reports[i].Crashing = g.node.isCrashing()
 			reports[i].Links = g.node.links()
 		}
 	}
@@ -192,7 +192,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.LastIndex = gs.Last
 	r.Transfer = gs.Transfer
 	r.Size = gs.Size
-	r.CaughtUp = gs.CaughtUp
+	r.CaughtUp = gs.KeepsUp() && !p.Last.Crashing
 	r.Damaged = gs.Damaged
 	r.Comparison = gs.Comparison
 	r.Problem = gs.Problem

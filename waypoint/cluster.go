@@ -18,14 +18,19 @@ import (
 
 // DescribeCluster fills c with this member's view of the cluster. The caller must fill in the fields that the waypoint does not
 // know, such as which routers are connected. DescribeCluster does not block.
-func (w *Waypoint) DescribeCluster(c *admin.Cluster) { w.DescribeClusterWithRouters(c, nil) }
+func (w *Waypoint) DescribeCluster(c *admin.Cluster) { w.DescribeClusterWithRouters(c, nil, nil) }
 
 // DescribeClusterWithRouters is like DescribeCluster, but also takes into account which members' routers are connected. If a
 // member's replicas do not report but its router is connected, the member's state is admin.MemberRefused instead of
-// admin.MemberDown.
-func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[string]bool) {
+// admin.MemberDown. The voters in late, the result of AwaitVoters, count as behind.
+func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[string]bool, late raft.LateVoters) {
 	roster, _ := w.cfg.Raft.Roster()
 	groups := w.Groups()
+	for _, g := range groups {
+		for i, r := range g.Reports {
+			g.Reports[i].CaughtUp = r.CaughtUp && !slices.Contains(late[g.ID], r.Node)
+		}
+	}
 	refusals := w.cfg.Raft.Refusals()
 	for _, p := range roster.Nodes {
 		// Prepare an explanation for every connected member, healthy or not. memberState uses the text only if the member's
@@ -50,9 +55,11 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	}
 }
 
-// AwaitVoters waits until DescribeCluster can tell which members keep up with the latest publishes. That takes a round trip, or a
-// few seconds if a member has just fallen behind.
-func (w *Waypoint) AwaitVoters(ctx context.Context) { w.cfg.Raft.AwaitVoters(ctx) }
+// AwaitVoters waits until DescribeClusterWithRouters can tell which members keep up with the latest publishes. That takes a round
+// trip, or a few seconds if a member has just fallen behind.
+func (w *Waypoint) AwaitVoters(ctx context.Context) raft.LateVoters {
+	return w.cfg.Raft.AwaitVoters(ctx)
+}
 
 // minReportedJump is the smallest clock jump that is reported as a condition. Time servers routinely make smaller corrections.
 const minReportedJump = 10 * time.Second
@@ -427,8 +434,8 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	broken := slices.DeleteFunc(brokenLinks(w.meta.group.Survey()), func(l brokenLink) bool { return l.connecting || hasNewAddress(l.to) })
 	change.ToleratedAfter = toleratedAfterMoves(roster, broken, func(p raft.Peer) bool {
 		m, _ := before.Member(p.Name)
-		hasFailed := m.State.Failed() || hasFullDisk(m)
-		return hasNewAddress(p.Name) || !hasFailed
+		isUnreliable := m.State.Failed() || m.State == admin.MemberBehind || hasFullDisk(m)
+		return hasNewAddress(p.Name) || !isUnreliable
 	})
 	return change, nil
 }

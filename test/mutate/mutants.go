@@ -330,7 +330,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "status-counts-slow-voters", guarantee: "G18",
-		edits: []edit{{"raft/commit_history.go", `return keepsUp && g.CaughtUp()`, `return (keepsUp || true) && g.CaughtUp()`}},
+		edits: []edit{{"raft/internal/membership/status.go", `return s.CaughtUp && !s.Lagging`, `return s.CaughtUp`}},
 		pkg:   "./test/system", test: "TestG18StatusCountsNoSlowMember",
 		assertion: `a member promises too much`,
 	},

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -252,6 +253,38 @@ func TestG10NewMemberBecomesReadyBesideAFullOne(t *testing.T) {
 		c.Node("c").FS.SetFree(1 << 30)
 		c.awaitMembers("abcd")
 		c.finish(loads)
+	})
+}
+
+// A lagging voter stays ready, so the new member must not be ready before that voter knows of its promotion.
+func TestG12NewMemberWaitsForALaggingVoter(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, placedOptions("abc", 3))
+		c.awaitMembers("abc")
+		c.upEmpty("d")
+		leader := c.Leader(0)
+		slow := slices.DeleteFunc(letters("abc"), func(name string) bool { return name == leader })[0]
+		c.Net.SetRate(slow, 8<<10)
+		l := c.StartLoad(0, "l", 100_000)
+		l.AwaitMore(5)
+		l.Stop()
+
+		// The wait ends before the voter reports its lag, which a node of release 0.1.0 never does.
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		if late := c.Node(leader).Raft().AwaitVoters(ctx); !slices.Contains(late[0], slow) {
+			t.Errorf("the late voters are %v, want %s in group 0", late, slow)
+		}
+		time.Sleep(4 * time.Second)
+
+		c.change(raft.RosterChange{Add: peersOf("d")})
+		c.Await("d votes in group 0", func() bool { return slices.Contains(c.Node("d").Group(0).CommittedVoters(), "d") })
+		time.Sleep(time.Second)
+		if c.Node("d").Group(0).CaughtUp() {
+			t.Errorf("d is ready, although %s lacks its promotion", slow)
+		}
+		c.Net.SetRate(slow, 0)
+		c.Await("d has caught up in group 0", c.Node("d").Group(0).CaughtUp)
 	})
 }
 

@@ -205,6 +205,11 @@ func TestG18StatusNoticesAMemberThatHasJustFallenBehind(t *testing.T) {
 		if !view.Degraded || view.FailuresTolerated != 0 || view.Nodes[2].State != admin.MemberBehind {
 			t.Errorf("c is %s, and the cluster tolerates %d failures: %v", view.Nodes[2].State, view.FailuresTolerated, view.Conditions)
 		}
+		time.Sleep(time.Second) // until the leader of meta has the same report
+		preview, err := s.Admin(FirstMember).ChangeMembers(t.Context(), admin.ChangeMembersRequest{Resume: []string{"c"}, DryRun: true})
+		if err != nil || preview.ToleratedAfter != 0 {
+			t.Errorf("a preview promises that %d failures are tolerated (error: %v)", preview.ToleratedAfter, err)
+		}
 		repair()
 		awaitView(t, s, "the repair", isHealthy)
 	})

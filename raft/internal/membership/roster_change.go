@@ -402,7 +402,7 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 		return "has stopped its replica"
 	case slices.Contains(voters, gs.Replica) && s.Crashing:
 		return "keeps crashing"
-	case slices.Contains(voters, gs.Replica) && !gs.CaughtUp:
+	case slices.Contains(voters, gs.Replica) && !gs.KeepsUp():
 		return "has not caught up"
 	}
 	for _, peer := range k.next.staying() {

@@ -66,6 +66,8 @@ func TestRosterChangeIsAppliedOnlyIfValidAndSafe(t *testing.T) {
 			refused: "shard 1 would lose its quorum, because b is damaged", fault: func(s, _ *NodeStatus) { s.Groups[1].Damaged = true }},
 		{name: "other node behind", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), refused: "b has not caught up",
 			fault: func(s, _ *NodeStatus) { s.Groups[0].CaughtUp = false }},
+		{name: "other node lags", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), refused: "b has not caught up",
+			fault: func(s, _ *NodeStatus) { s.Groups[0].Lagging = true }},
 		{name: "other node full", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), refused: "b has a full disk",
 			fault: func(s, _ *NodeStatus) { s.Level = storage.SpaceFull }},
 		{name: "the others are separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"),

@@ -75,7 +75,8 @@ type GroupStatus struct {
 	Nonvoters []string `json:",omitempty"`
 	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
 	Voters   []string `json:",omitempty"`
-	CaughtUp bool     `json:",omitempty"` // the replica is an intact voter that keeps up; see raft.Report.CaughtUp
+	CaughtUp bool     `json:",omitempty"` // the replica is intact, and has reached the leader's commit index as a voter
+	Lagging  bool     `json:",omitempty"` // the replica lacks entries that were committed a few seconds ago; 0.1.0 never sets it
 	Damaged  bool     `json:",omitempty"` // the replica has lost data, and does not serve
 	Problem  string   `json:",omitempty"` // describes the damage, or why the replica has stopped
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
@@ -96,6 +97,9 @@ type GroupStatus struct {
 	// Comparison is the replica's part in the latest comparison of the group's replicas.
 	Comparison ComparisonStatus `json:",omitzero"`
 }
+
+// KeepsUp reports whether the replica has caught up, and does not lag now.
+func (s *GroupStatus) KeepsUp() bool { return s.CaughtUp && !s.Lagging }
 
 // ComparisonStatus is a replica's part in a round of comparison. In a round, every replica hashes its state at the same log
 // entry, and the leader commits a verdict that lists the replicas that differ. See raft/compare.go.

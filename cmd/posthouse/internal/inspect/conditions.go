@@ -45,31 +45,45 @@ func (s *Service) localReport(context.Context, none) (memberReport, error) {
 	return r, nil
 }
 
-// addDetails adds each member's status and conditions, and the warnings about broker rules, to this member's view of the cluster.
-func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
+// queryDetails returns the reports of the members that respond, and the warnings about broker rules.
+func (s *Service) queryDetails(ctx context.Context, members []admin.Member) (reports map[string]memberReport, rules []admin.Condition) {
 	ctx, cancel := context.WithTimeout(ctx, detailsTimeout)
 	defer cancel()
-	reported := make([][]admin.Condition, len(c.Nodes))
+	reports = map[string]memberReport{}
+	var mu sync.Mutex
 	var wg sync.WaitGroup
-	for i, m := range c.Nodes {
+	for _, m := range members {
 		if !m.Connected {
 			continue
 		}
 		wg.Go(func() {
 			if r, err := call[memberReport](ctx, s, m.Name, opMemberReport, none{}); err == nil {
-				c.Nodes[i].Status = &r.Status
-				reported[i] = r.Conditions
+				mu.Lock()
+				defer mu.Unlock()
+				reports[m.Name] = r
 			}
 		})
 	}
-	rules := s.ruleWarnings(ctx)
+	rules = s.ruleWarnings(ctx)
 	wg.Wait()
+	return reports, rules
+}
+
+// addDetails adds the results of queryDetails to this member's view of the cluster.
+func addDetails(c *admin.Cluster, reports map[string]memberReport, rules []admin.Condition) {
+	var reported []admin.Condition
+	for i, m := range c.Nodes {
+		if r, ok := reports[m.Name]; ok {
+			c.Nodes[i].Status = &r.Status
+			reported = append(reported, r.Conditions...)
+		}
+	}
 	subtractUnresponsiveVoters(c)
 	// A degraded cluster already has a condition that names the cause, and reporting members as not ready would only repeat it.
 	if !c.Degraded {
 		c.AddConditions(readinessConditions(c.Nodes)...)
 	}
-	c.AddConditions(slices.Concat(withoutRepeatedForecasts(slices.Concat(reported...)), rules, memoryWarnings(c.Nodes))...)
+	c.AddConditions(slices.Concat(withoutRepeatedForecasts(reported), rules, memoryWarnings(c.Nodes))...)
 }
 
 // withoutRepeatedForecasts keeps one disk forecast for each backlog. Every member that stores the backlog reports a forecast.
@@ -85,7 +99,7 @@ func withoutRepeatedForecasts(conditions []admin.Condition) []admin.Condition {
 	})
 }
 
-// readinessConditions describes the members that have not answered the status query of addDetails, or are not ready. This reveals
+// readinessConditions describes the members that have not answered queryDetails, or are not ready. This reveals
 // a stopped member at once, whereas its Raft replicas seem live for another second.
 func readinessConditions(members []admin.Member) (conditions []admin.Condition) {
 	for _, m := range members {
@@ -168,7 +182,7 @@ func (conditionMetric) Describe(ch chan<- *prometheus.Desc) { ch <- conditionsDe
 
 // Collect implements prometheus.Collector.
 func (m conditionMetric) Collect(ch chan<- prometheus.Metric) {
-	c, _ := m.s.localCluster(m.s.ctx, clusterQuery{Details: true}) // cannot fail
+	c, _ := m.s.localCluster(m.s.ctx, clusterQuery{Details: true, SkipVoterWait: true}) // cannot fail
 	counts := map[admin.ConditionKind]float64{}
 	for _, condition := range c.Conditions {
 		counts[condition.Kind]++

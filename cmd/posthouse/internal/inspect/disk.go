@@ -13,7 +13,7 @@ func (s *Service) DiskUse(ctx context.Context, store *waypoint.Admin, req admin.
 	if err != nil {
 		return use, err
 	}
-	cluster, err := s.ClusterView(ctx, admin.ClusterRequest{Details: true})
+	cluster, err := s.queryCluster(ctx, clusterQuery{Details: true, SkipVoterWait: true})
 	for _, m := range cluster.Nodes {
 		volume := admin.Volume{Node: m.Name}
 		if m.Status != nil {

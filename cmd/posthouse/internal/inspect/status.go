@@ -6,8 +6,10 @@ import (
 	"maps"
 	"runtime/metrics"
 	"slices"
+	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -110,12 +112,16 @@ func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 
 // ClusterView is like Cluster. If req.Details is set, it adds the status and the conditions that each member reports.
 func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (admin.Cluster, error) {
+	return s.queryCluster(ctx, clusterQuery{Details: req.Details})
+}
+
+func (s *Service) queryCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
 	if s.cfg.Node.Waypoint {
-		return s.localCluster(ctx, clusterQuery(req))
+		return s.localCluster(ctx, q)
 	}
 	// Operators often ask right after a node has died, so retry during an election instead of failing.
 	for start := time.Now(); ; {
-		c, err := s.leadersCluster(ctx, clusterQuery(req))
+		c, err := s.leadersCluster(ctx, q)
 		mayBeElection := time.Since(start) <= electionWait && !s.cfg.Waypoint.Status().Partitioned
 		if !errors.Is(err, admin.ErrUnavailable) || !mayBeElection {
 			return c, err
@@ -128,7 +134,11 @@ func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (ad
 
 // clusterQuery carries an admin.ClusterRequest to another node. A separate type is needed because the JSON encoding of
 // admin.ClusterRequest omits Details.
-type clusterQuery struct{ Details bool }
+type clusterQuery struct {
+	Details bool
+	// SkipVoterWait omits Waypoint.AwaitVoters from a query with Details, so that only the lag that a member reports is noticed.
+	SkipVoterWait bool
+}
 
 func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
 	leader, ok := s.cfg.Waypoint.MetaLeader()
@@ -144,17 +154,30 @@ func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Clu
 }
 
 func (s *Service) localCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
-	if q.Details {
-		s.cfg.Waypoint.AwaitVoters(ctx)
+	c := s.describeCluster(nil)
+	if !q.Details {
+		return c, nil
 	}
+	// The wait and the queries run concurrently, because their sum could exceed the queryTimeout of a router that asks this node.
+	var late raft.LateVoters
+	var wg sync.WaitGroup
+	if !q.SkipVoterWait {
+		wg.Go(func() { late = s.cfg.Waypoint.AwaitVoters(ctx) })
+	}
+	reports, rules := s.queryDetails(ctx, c.Nodes)
+	wg.Wait()
+	c = s.describeCluster(late)
+	addDetails(&c, reports, rules)
+	return c, nil
+}
+
+// describeCluster returns this member's own view of the cluster. It does not block.
+func (s *Service) describeCluster(late raft.LateVoters) admin.Cluster {
 	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
 	connected := s.router.Connected()
-	s.cfg.Waypoint.DescribeClusterWithRouters(&c, connected)
+	s.cfg.Waypoint.DescribeClusterWithRouters(&c, connected, late)
 	for i, m := range c.Nodes {
 		c.Nodes[i].Connected = connected[m.Name] || m.Name == s.name
 	}
-	if q.Details {
-		s.addDetails(ctx, &c)
-	}
-	return c, nil
+	return c
 }
