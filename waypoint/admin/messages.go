@@ -113,12 +113,13 @@ type ExportPage struct {
 
 // MessagePart is all or a part of an encoded message.
 type MessagePart struct {
-	Seq     uint64    `json:"seq" doc:"Sequence number."`
-	Address string    `json:"address,omitempty" doc:"Where it was published, if the subscription has a wildcard."`
-	Stored  time.Time `json:"stored" doc:"When it was stored."`
-	Size    uint64    `json:"size" doc:"Size of the encoded message."`
-	Offset  uint64    `json:"offset,omitempty" doc:"Where in the message this part starts."`
-	Data    string    `json:"data" doc:"The bytes of the message's AMQP sections, in base64."`
+	Seq     uint64     `json:"seq" doc:"Sequence number."`
+	Address string     `json:"address,omitempty" doc:"Where it was published, if the subscription has a wildcard."`
+	Stored  time.Time  `json:"stored" doc:"When it was stored, or for a redelivered copy, when the original was."`
+	Expires *time.Time `json:"expires,omitempty" doc:"When it expires."`
+	Size    uint64     `json:"size" doc:"Size of the encoded message."`
+	Offset  uint64     `json:"offset,omitempty" doc:"Where in the message this part starts."`
+	Data    string     `json:"data" doc:"The bytes of the message's AMQP sections, in base64."`
 	DropInfo
 }
 

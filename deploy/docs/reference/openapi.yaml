@@ -3019,6 +3019,10 @@ components:
           description: When it was dropped, within the run of drops that it belongs to.
           format: date-time
           type: string
+        expires:
+          description: When it expires.
+          format: date-time
+          type: string
         offset:
           description: Where in the message this part starts.
           format: int64
@@ -3035,7 +3039,7 @@ components:
           minimum: 0
           type: integer
         stored:
-          description: When it was stored.
+          description: When it was stored, or for a redelivered copy, when the original was.
           format: date-time
           type: string
       required:

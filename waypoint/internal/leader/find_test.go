@@ -78,6 +78,13 @@ func TestG17FindReportsEachSubscription(t *testing.T) {
 		ts.wantFindings(findColor("red"),
 			"1 s1 acknowledged?", "1 s2 dropped max-messages redelivered?", "1 s3 waiting", "1 s4 not-for-it", "1 s5 not-for-it",
 			"4 s2 waiting")
+
+		// An export gives the copy the original's time, from which the delay in its payload counts.
+		exported := new(pb.PeekResponse)
+		ts.request(&pb.PeekRequest{Sub: small, Count: 2, Whole: true}, exported)
+		if m := exported.Messages; len(m) != 2 || m[1].CopyOf != 1 || m[1].Time > m[0].Time {
+			t.Errorf("exported %v, want message 2 and an older copy of message 1", m)
+		}
 	})
 }
 

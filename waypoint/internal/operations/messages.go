@@ -92,7 +92,7 @@ func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.
 	page = admin.ExportPage{Parts: []admin.MessagePart{}, Next: resp.Next}
 	for _, m := range resp.Messages {
 		part := admin.MessagePart{
-			Seq: m.Seq, Address: m.Address, Stored: time.UnixMilli(m.Time).UTC(), Size: m.Size,
+			Seq: m.Seq, Address: m.Address, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
 			Data: base64.StdEncoding.EncodeToString(m.Payload), DropInfo: dropInfo(m),
 		}
 		if m.Seq == req.At {

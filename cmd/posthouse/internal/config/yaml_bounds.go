@@ -27,17 +27,14 @@ const (
 	maxKeysPerMapping = 1000
 )
 
-// CheckYAML returns an error unless data is UTF-8 that is cheap to parse. Call it, or ParseYAML, before the YAML library gets any
-// input. The error does not quote data.
+// CheckYAML returns an error unless data is cheap to parse, and is UTF-8 outside its comments. Call it, or ParseYAML, before the
+// YAML library gets any input. The error does not quote data.
 func CheckYAML(file string, data []byte, maxMarks int) error {
 	_, err := tokenize(file, data, maxMarks)
 	return err
 }
 
 func tokenize(file string, data []byte, maxMarks int) (token.Tokens, error) {
-	if !utf8.Valid(data) {
-		return nil, fmt.Errorf("%s: the file is not valid UTF-8; save it in that encoding", file)
-	}
 	marks := 0
 	for _, c := range data {
 		if strings.IndexByte("-?:,[]{}#&*!|>'\"%@`.<\t\r\n", c) >= 0 {
@@ -50,7 +47,12 @@ func tokenize(file string, data []byte, maxMarks int) (token.Tokens, error) {
 	}
 	tokens := lexer.Tokenize(string(data))
 	n := nesting{levels: []level{{}}}
+	isUTF8 := utf8.Valid(data)
 	for _, t := range tokens {
+		// The lexer has replaced each invalid byte, which is harmless only in a comment.
+		if !isUTF8 && t.Type != token.CommentType && strings.ContainsRune(t.Value, utf8.RuneError) {
+			return nil, Position{file, t.Position.Line, t.Position.Column}.errorf("the text is not valid UTF-8; save the file in that encoding")
+		}
 		if err := n.add(t); err != nil {
 			return nil, Position{file, t.Position.Line, t.Position.Column}.errorf("%w", err)
 		}

@@ -38,6 +38,17 @@ func TestCostlyYAMLIsRefusedBeforeItIsParsed(t *testing.T) {
 	}
 }
 
+func TestOnlyCommentsMayHaveInvalidUTF8(t *testing.T) {
+	if _, err := ParseYAML("f", []byte("# caf\xe9\na: b # caf\xe9\nc: | # \xe9\n  d\n# \xe9"), MaxFormMarks); err != nil {
+		t.Error(err)
+	}
+	for _, text := range []string{"a: caf\xe9", "caf\xe9: a", "a: '# \xe9'", "a: \"\xe9\"", "a: [b#\xe9]", "a: |\n  # \xe9\n"} {
+		if err := CheckYAML("f", []byte(text), MaxFormMarks); err == nil || !strings.Contains(err.Error(), "not valid UTF-8") {
+			t.Errorf("%q: got %v", text, err)
+		}
+	}
+}
+
 func TestLongListsAreNotNesting(t *testing.T) {
 	for _, text := range []string{
 		"a:\n" + strings.Repeat("- b: [c, '[[']\n  d: {e: f}\n", 1100),

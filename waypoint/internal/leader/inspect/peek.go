@@ -69,6 +69,9 @@ func (p *peekPage) add(m *shard.Message, extent *shard.DropExtent) bool {
 	peeked := p.reader.peeked(p.cur, m, shown)
 	if !p.req.Whole {
 		peeked.Annotations = annotationsOf(m.Payload)
+	} else if m.Copy != nil {
+		// A copy's payload has the original's delay, so an export needs the time from which that delay counts.
+		peeked.Time -= int64(m.Copy.Age)
 	}
 	if extent != nil {
 		peeked.State = rpc.MessageDropped

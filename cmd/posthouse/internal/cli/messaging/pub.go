@@ -58,8 +58,8 @@ func newPub(env *command.Env) *cobra.Command {
 		Use:     "pub ADDRESS [BODY]",
 		Aliases: []string{"publish"},
 		Short:   "Publish messages",
-		Long: `Publish messages to ADDRESS. The command can publish BODY (once, or --count times), a file, each line of standard input that
-is not blank, or an exported backlog.
+		Long: `Publish messages to ADDRESS. The command can publish BODY (once, or --count times), a file, each line of standard input, or
+an exported backlog. If the input of --lines begins with "{", it is taken for JSON lines, and blank lines are skipped.
 
 The command waits for the outcome of every message. "Accepted" means that each queue or durable subscription on ADDRESS has
 stored the message on a quorum of disks. The exit code is 3 if a message was refused or its outcome is unknown.
@@ -110,7 +110,7 @@ creates the queue if necessary, and count the imported messages yourself.`,
 	f.IntVarP(&p.count, "count", "n", 1, "number of times to publish the message")
 	f.StringVar(&p.size, "size", "", "publish random bytes of this size, such as 128B or 1KiB")
 	f.StringVarP(&p.file, "file", "f", "", "publish the content of this file; - reads standard input")
-	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message, except blank lines")
+	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
 	f.StringVar(&p.importFile, "import", "", "publish the messages of this export file; - reads standard input")
 
 	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")

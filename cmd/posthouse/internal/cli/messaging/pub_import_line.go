@@ -13,11 +13,15 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// annotationOriginalAddress is the address that an imported message was first published to. It lacks amqp.ReservedPrefix,
-// because the node would remove it.
-const annotationOriginalAddress amqp.Symbol = "x-opt-original-address"
+// The annotations that say where an imported message was first published. The last two are RabbitMQ's, and the node keeps them.
+const (
+	annotationOriginalAddress amqp.Symbol = output.AnnotationOriginalAddress
+	annotationExchange        amqp.Symbol = "x-exchange"
+	annotationRoutingKey      amqp.Symbol = "x-routing-key"
+)
 
 var errExpired = errors.New("the message has expired")
 
@@ -106,6 +110,9 @@ func (l *exportedLine) message(to *destination, now time.Time) ([]byte, error) {
 		}
 		if earlier, _ := s.MessageAnnotation(annotationOriginalAddress); earlier == nil {
 			edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(annotationOriginalAddress, l.Address))
+		}
+		if exchange, key, ok := model.ParseExchangeAddress(l.Address); ok {
+			edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(annotationExchange, exchange), amqp.Set(annotationRoutingKey, key))
 		}
 	}
 	if edit.Header == nil && edit.MessageAnnotations == nil {

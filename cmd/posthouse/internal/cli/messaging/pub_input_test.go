@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -39,7 +40,8 @@ func TestLinesAreTextButAFileIsNot(t *testing.T) {
 		input string
 		want  []string
 	}{
-		"marked lines": {&pub{lines: true}, "\ufeffa\r\n\r\n \t\n b \r\n\r\n", []string{"a", " b "}},
+		"marked lines": {&pub{lines: true}, "\ufeffa\r\n\r\n \t\n b \r\n\r\n", []string{"a", "", " \t", " b ", ""}},
+		"JSON lines":   {&pub{lines: true}, "\ufeff{}\r\n\r\n \t\n{}\r\n\r\n", []string{"{}", "{}"}},
 		"UTF-16 lines": {&pub{lines: true}, "\xff\xfea\x00\r\x00\n\x00b\x00", []string{"a", "b"}},
 		"a long line":  {&pub{lines: true}, "a\n" + strings.Repeat("x", 9000) + "\nb\n", []string{"a", "(too large)", "b"}},
 		"a file":       {&pub{file: "-"}, "\xff\xfea\x00\n\n", []string{"\xff\xfea\x00\n\n"}},
@@ -128,6 +130,42 @@ func TestImportKeepsTheAddress(t *testing.T) {
 		want := amqp.MapEntry{Key: annotationOriginalAddress, Value: "orders.refunded"}
 		if m, err := importLine(line, destination{address: "restored", isQueue: true}); err != nil || m.MessageAnnotations[1] != want {
 			t.Errorf("to a queue: got %+v, %v", m, err)
+		}
+	}
+}
+
+func TestImportedMessageKeepsItsExchange(t *testing.T) {
+	origin := amqp.Map{{Key: amqp.Symbol("x-opt-posthouse-address"), Value: "exchanges/logs/kern.info"}}
+	m, err := importLine(printed(t, amqp.Message{MessageAnnotations: origin, Value: "x"}), destination{address: "restored", isQueue: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	m.MessageAnnotations = m.MessageAnnotations[1:] // as the node removes its own annotation
+	for _, want := range []amqp.MapEntry{{Key: annotationExchange, Value: "logs"}, {Key: annotationRoutingKey, Value: "kern.info"}} {
+		if !slices.Contains(m.MessageAnnotations, want) {
+			t.Errorf("%v lacks %v", m.MessageAnnotations, want)
+		}
+	}
+	if line := printed(t, *m); !strings.Contains(line, `"address":"exchanges/logs/kern.info"`) {
+		t.Errorf("the address is missing: %s", line)
+	}
+}
+
+func TestLongLineKeepsItsNumber(t *testing.T) {
+	for from, want := range map[int]string{1: "[1 refused 3 4]", 2: "[refused 3 4]", 3: "[3 4]"} {
+		p := &pub{producer: "p", lines: true, from: from, maxBytes: 5}
+		next, _, _ := p.source([]string{"orders"}, strings.NewReader("a\ntoo long\n\nb\n"))
+		next, _ = p.withMessageIDs(next)
+		var got []string
+		for m, err := next(); err == nil || errors.Is(err, errTooLarge); m, err = next() {
+			number, _, _ := strings.Cut(fmt.Sprint(m.ID), "-")
+			if err != nil {
+				number = "refused"
+			}
+			got = append(got, number)
+		}
+		if fmt.Sprint(got) != want {
+			t.Errorf("--from %d: got %v, want %s", from, got, want)
 		}
 	}
 }

@@ -16,6 +16,7 @@ type lineReader struct {
 	in     *bufio.Reader
 	number int  // of the current line, from 1
 	failed bool // next has failed, so no line is current
+	isJSON bool // the input begins with a brace, so it is taken for JSON lines
 
 	inLine  bool  // the current line has unread bytes
 	isBlank bool  // only white space has been read from the current line
@@ -32,11 +33,14 @@ func (l *lineReader) next(limit int64) error {
 	if _, err := io.Copy(io.Discard, l); err != nil {
 		return err
 	}
-	if _, err := l.in.Peek(1); err != nil {
+	first, err := l.in.Peek(1)
+	if err != nil {
 		l.failed = true
 		return err
 	}
-	l.number++
+	if l.number++; l.number == 1 {
+		l.isJSON = first[0] == '{'
+	}
 	l.inLine, l.isBlank, l.room = true, true, limit
 	return nil
 }
@@ -62,7 +66,7 @@ func (l *lineReader) Read(b []byte) (int, error) {
 	return l.in.Read(b[:len(part)])
 }
 
-// nextBody returns the next line that is not blank, without its line ending.
+// nextBody returns the next line without its line ending. It skips blank lines only in JSON lines, where they cannot be records.
 func (l *lineReader) nextBody(maxBytes int64) ([]byte, error) {
 	for {
 		if err := l.next(maxBytes); err != nil {
@@ -76,7 +80,7 @@ func (l *lineReader) nextBody(maxBytes int64) ([]byte, error) {
 		if isWholeInput := l.number == 1 && !bytes.HasSuffix(line, []byte("\n")); isWholeInput && bytes.ContainsRune(body, '\r') {
 			return nil, errors.New("the input has carriage returns but no line feed; convert its line endings, or publish it whole with --file")
 		}
-		if err != nil || !l.isBlank {
+		if err != nil || !l.isBlank || !l.isJSON {
 			return body, err
 		}
 	}

@@ -31,16 +31,20 @@ func (p *pub) withMessageIDs(next func() (client.Message, error)) (func() (clien
 	n := 0
 	return func() (client.Message, error) {
 		var m client.Message
+		var err error
 		for {
-			var err error
 			if m, err = next(); errors.Is(err, io.EOF) && n+1 < p.from {
 				return m, exit.Usagef("--from: %d is past the end of the input, which has %s", p.from, human.Plural(n, "message"))
-			} else if err != nil {
+			} else if err != nil && !errors.Is(err, errTooLarge) {
 				return m, err
 			}
+			// A message that is too large has a number too, so that later IDs stay the same when the user shortens it.
 			if n++; n >= p.from {
 				break
 			}
+		}
+		if err != nil {
+			return m, err
 		}
 		p.dedup.count()
 		m.ID = fmt.Sprintf("%d-%s", n, contentHash(string(m.Body), p.subject, p.groupID, strings.Join(p.properties, "\n")))

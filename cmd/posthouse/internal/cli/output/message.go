@@ -31,10 +31,14 @@ func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
+// AnnotationOriginalAddress is the address that an imported message was first published to. It lacks amqp.ReservedPrefix,
+// because the node would remove it. So any publisher can set it.
+const AnnotationOriginalAddress = "x-opt-original-address"
+
 // MessageView is the printed form of a message, and the format of each line of sub --output json and of an export.
 type MessageView struct {
 	// Address is the address that the message was published to. It is set for a pattern or an exchange and, in JSON, for a
-	// dead letter.
+	// dead letter or an imported message.
 	Address string `json:"address,omitempty"`
 	// For a message forwarded from another cluster (a site), Site is the user that the site logged in as.
 	Site          string         `json:"site,omitempty"`
@@ -53,6 +57,7 @@ type MessageView struct {
 	admin.DropInfo
 
 	deadLetterOf string // the original address of a dead letter
+	importedFrom string // the value of AnnotationOriginalAddress
 }
 
 // NewMessageView returns the view of m. The view's Properties is m.ApplicationProperties itself, not a copy.
@@ -73,6 +78,7 @@ func NewMessageView(m *goamqp.Message) MessageView {
 	view.CopyOf, _ = m.Annotations["x-opt-posthouse-copy-of"].(uint64)
 	origin, _ := m.Annotations["x-opt-posthouse-dead-letter"].(map[string]any)
 	view.deadLetterOf, _ = origin["address"].(string)
+	view.importedFrom, _ = m.Annotations[AnnotationOriginalAddress].(string)
 	if m.Header != nil {
 		view.DeliveryCount = m.Header.DeliveryCount
 		view.Redelivered = !m.Header.FirstAcquirer
@@ -90,7 +96,7 @@ func ExpiryOf(m *goamqp.Message, start time.Time) time.Time {
 
 // ForJSON converts the values that JSON cannot represent. It modifies Properties in place.
 func (view MessageView) ForJSON() MessageView {
-	view.Address = cmp.Or(view.Address, view.deadLetterOf)
+	view.Address = cmp.Or(view.Address, view.deadLetterOf, view.importedFrom)
 	if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
 		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
 		view.BodyEncoding = "base64"

@@ -101,6 +101,11 @@ func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer
 	view.Sequence = last.Seq
 	view.Time = last.Stored
 	view.Expires = output.ExpiryOf(decoded, last.Stored)
+	if hasTTL := !view.Expires.IsZero(); hasTTL && last.Expires != nil {
+		// Prefer the node's value, which release 0.1.0 does not send. Without a TTL, that value is the absolute-expiry-time, which
+		// an import must not turn into a TTL.
+		view.Expires = *last.Expires
+	}
 	view.Encoded = encoded
 	view.DropInfo = last.DropInfo
 	// NewMessageView read Redelivered from the stored header, which the publisher set, and which says nothing about deliveries.

@@ -4,6 +4,7 @@ import (
 	"encoding/base64"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/router/amqp"
@@ -23,5 +24,17 @@ func TestExportLeavesOutMessagesThatWerePublishedAfterItBegan(t *testing.T) {
 	code, out, stderr := posthouse.Run("subscription", "export", "billing", "--api", url)
 	if code != 0 || strings.Count(out, "\n") != 2 {
 		t.Errorf("exit %d, want messages 7 and 8: %s%s", code, out, stderr)
+	}
+}
+
+func TestExportTakesTheEndOfATTLFromTheNode(t *testing.T) {
+	stored := time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)
+	withTTL := (&amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(60_000))}, Value: "job"}).Append(nil)
+	for want, expires := range map[string]*time.Time{"00:00:10Z": new(stored.Add(10 * time.Second)), "00:01:00Z": nil} {
+		var out strings.Builder
+		err := printExported(admin.MessagePart{Stored: stored, Expires: expires}, withTTL, &out, &out)
+		if err != nil || !strings.Contains(out.String(), `"expires":"2027-01-01T`+want) {
+			t.Errorf("got %s, %v, want the expiry %s", &out, err, want)
+		}
 	}
 }
