@@ -178,6 +178,9 @@ func TestG13OwnerReadsAndRequeuesOnlyItsOwnDeadLetters(t *testing.T) {
 	n.succeeds(api.UpdateRole(ctx, admin.UpdateRoleRequest{Name: "bob", Receive: &[]string{"shop.*", "dead"}}))
 	n.succeeds(bob.Requeue(ctx, all))
 	wantLetters(bob, "[anns anns]")
+	if losses, err := api.Losses(ctx, admin.LossesRequest{}); err != nil || len(losses.Causes) != 1 || losses.Causes[0].Messages != 7 {
+		t.Errorf("the losses are %+v, %v; want the 7 skipped messages, and no requeued ones", losses.Causes, err)
+	}
 }
 
 func TestG13OwnerNeedsSendToRequeueWhatOthersCouldReplay(t *testing.T) {

@@ -63,6 +63,9 @@ func (r *Reader) Losses(req *pb.LossesRequest) *pb.LossesResponse {
 		standIn.Limits = log.Limits
 		clear(sums[:])
 		for cause, part := range selectDrops(drops, log.Extents, log.Folded) {
+			if cause == model.CauseRequeued && len(req.Filter.GetCauses()) == 0 {
+				continue // the letter has returned to its source, whose log already has it as dead-lettered
+			}
 			totals[cause].Add(part)
 			sums[cause].dropped += part.Messages
 			sums[cause].missing += part.Messages - part.Redelivered - part.Moved
