@@ -166,15 +166,17 @@ func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
-		// The backlog takes 27 s, and so outlasts the hold-down of the link that join restores.
-		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, func(nc net.Conn) net.Conn { return Throttle(nc, 150) })
+		// Connections in memory have no TCP acknowledgments, so router a sees progress only at each window update of the tunnel,
+		// about every 140 kB. The rate must keep those updates much less than FlushTimeout apart.
+		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, func(nc net.Conn) net.Conn { return Throttle(nc, 1000) })
 		normal, urgent := Receiver(t, d, "news", 10_000), Receiver(t, d, "alarms", 10_000)
 		Reaches(t, a, "news", 1)
 		Reaches(t, a, "alarms", 1)
 		s, alarms := Sender(t, a, "news", nil), Sender(t, a, "alarms", nil)
 		time.Sleep(3 * time.Second) // for the broken connections to be redialed before the backlog can delay them
 		const before, after = 400, 50
-		big := make([]byte, 10_000)
+		// The backlog takes 24 s, and so outlasts the hold-down of the link that join restores.
+		big := make([]byte, 60_000)
 		for i := range before {
 			if err := SendAsync(s, fmt.Sprint(i, " ", string(big)), true); err != nil {
 				t.Fatal(err)
