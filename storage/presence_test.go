@@ -45,7 +45,10 @@ func TestG18DeletedIdentityIsWrittenAgain(t *testing.T) {
 
 func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 	for name, lose := range map[string]func(dir string) error{
-		"deleted":     os.RemoveAll,
+		"deleted": func(dir string) error {
+			// If the identity file went first, the Store could write it again, and RemoveAll would fail.
+			return errors.Join(os.Remove(filepath.Join(dir, "LOCK")), os.RemoveAll(dir))
+		},
 		"log deleted": func(dir string) error { return os.RemoveAll(filepath.Join(dir, "log")) },
 		"moved":       func(dir string) error { return os.Rename(dir, dir+".old") },
 		"replaced": func(dir string) error {
