@@ -264,6 +264,9 @@ func TestG12NewMemberWaitsForALaggingVoter(t *testing.T) {
 		c.upEmpty("d")
 		leader := c.Leader(0)
 		slow := slices.DeleteFunc(letters("abc"), func(name string) bool { return name == leader })[0]
+		c.Await("the leader knows that all voters have caught up", func() bool {
+			return !slices.ContainsFunc(c.Node(leader).Group(0).Survey(), func(r raft.Report) bool { return !r.CaughtUp })
+		})
 		c.Net.SetRate(slow, 8<<10)
 		l := c.StartLoad(0, "l", 100_000)
 		l.AwaitMore(5)
@@ -277,6 +280,9 @@ func TestG12NewMemberWaitsForALaggingVoter(t *testing.T) {
 		}
 		time.Sleep(4 * time.Second)
 
+		// A new member waits only for the voters that it has heard from, so its copy must take longer than its first contact.
+		c.Net.SetRate(slow, 48<<10)
+		c.Net.SetRate("d", 1<<20)
 		c.change(raft.RosterChange{Add: peersOf("d")})
 		c.Await("d votes in group 0", func() bool { return slices.Contains(c.Node("d").Group(0).CommittedVoters(), "d") })
 		time.Sleep(time.Second)
