@@ -252,7 +252,8 @@ func viewOf(d *client.Delivery, stderr io.Writer) output.MessageView {
 		described, _ := output.DecodeMessage(d.Encoded)
 		view = output.NewMessageView(described)
 	}
-	view.Encoded = d.Encoded                          // Include the raw message, because the output may be the only copy once the message is acknowledged.
+	// Include the raw message, because the output may be the only copy once the message is acknowledged.
+	view.Encoded = d.Encoded
 	view.Expires = output.ExpiryOf(d.Raw, time.Now()) // The node has already reduced the TTL by the time that the message was stored for.
 	// NewMessageView read the gap from the message's annotation. Use d.Gap instead, which also accounts for failovers.
 	view.Gap = d.Gap
