@@ -12,7 +12,8 @@ import (
 // Progress returns a progress bar. The bar is shown only if w is a terminal, and total is at least 1000 or unknown (-1).
 func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
 	if (total < 1000 && total >= 0) || Terminal(w) == nil {
-		return progressbar.DefaultSilent(int64(total))
+		// DefaultSilent would start a goroutine for the spinner, which has a data race with the first Add.
+		return progressbar.NewOptions(total, progressbar.OptionSetWriter(io.Discard), progressbar.OptionSetVisibility(false))
 	}
 	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),
 		progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond),
