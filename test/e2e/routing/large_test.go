@@ -23,7 +23,7 @@ var largeMiB = flag.Int64("large", 40, "MiB of each large message; at most 200")
 const maxMemoryGrowth = 64 << 20
 
 // Publishers may also fill their session windows. Together, those have a quarter of the 354 MiB of message memory that the nodes of
-// these tests have, and one alone has half of that (deploy/docs/reference/bounds.md).
+// these tests have, and one alone has half of that (router/DESIGN.md, "Internal bounds").
 const (
 	allWindows = 88 << 20
 	oneWindow  = allWindows / 2
