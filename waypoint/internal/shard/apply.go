@@ -24,6 +24,7 @@ type applyContext struct {
 	spanPages []spanPage
 	stored    []storedMessage // The messages that this command has stored, in order of seq (sequence number).
 	targets   []target        // the feeds that store the current publish
+	lastFeed  *feed           // the last result of unfilteredFeed; valid only among the publishes of one command
 	// dedupEntries lists the message IDs that the command has added. applyContext.end writes their records.
 	dedupEntries []dedupEntry
 	// committing is set while the command applies the publishes of a transaction part, which is this shard's share of a
@@ -119,6 +120,7 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
+	ac.lastFeed = nil
 	// If the last publishes belonged to a transaction part, end that part now, because a part must not continue into the next
 	// command.
 	ac.endPart()

@@ -109,7 +109,7 @@ type target struct {
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
 	// The leader chooses DecisionStoreSelected instead of DecisionStore if only p.FilteredFeeds are to store the message.
-	if own := ac.m.feeds[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
+	if own := ac.unfilteredFeed(p.Address); own != nil && p.Decision == DecisionStore {
 		ac.targets[0].feed = own
 		n++
 	}
@@ -134,6 +134,15 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 		}
 	}
 	return n
+}
+
+// unfilteredFeed returns the address's unfiltered feed, or nil. Consecutive publishes usually have the same address, and comparing
+// an address is much cheaper than hashing a View.
+func (ac *applyContext) unfilteredFeed(address string) *feed {
+	if ac.lastFeed == nil || ac.lastFeed.view.Address != address {
+		ac.lastFeed = ac.m.feeds[Unfiltered(address)]
+	}
+	return ac.lastFeed
 }
 
 // store appends a message to all of its target feeds, and returns false if there is no such feed. parts is the message's tail.

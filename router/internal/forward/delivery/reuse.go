@@ -7,9 +7,10 @@ import "sync"
 //
 // Pins are a reference count, and the last Unpin returns the Delivery to the pool if the delivery has finished:
 //   - The goroutine that read the message holds the first pin. That goroutine unpins only if it has itself passed the message to
-//     the receivers, and the message is not stored.
+//     the receivers, or in one piece to the store.
+//   - The store pins the delivery until its result.
 //   - Each unsettled copy (the message as sent to one receiver) pins the delivery until the copy's final outcome.
-//   - Any other use pins the delivery permanently: Retain, forwarding the message as a stream, assigning it to a Balancer, or
+//   - Any other use pins the delivery permanently: any other Retain, forwarding the message as a stream, assigning it to a Balancer, or
 //     Index.Find.
 //
 // A delivery that stays pinned is left to the garbage collector, so error paths need not call Unpin.

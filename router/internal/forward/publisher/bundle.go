@@ -87,7 +87,7 @@ func (p *Publisher) sendBundle(b *endpoint.Batch) {
 	m.OnEnqueue = true
 	m.admitted(false)
 	p.route.distribute(m, b)
-	m.passedThrough = true
+	m.reusable = true
 	m.endRead()
 }
 

@@ -63,9 +63,9 @@ type message struct {
 	atUplink       bool
 	storedInParts  bool // large, and so stored as a head and a tail (route.storeLarge)
 	storedByCommit bool // passed to the store by the transaction's commit
-	// passedThrough means that the reader goroutine has distributed the message itself, without a wait for admission and without
-	// storing it. message.endRead may then recycle the message. Only the reader goroutine uses the field.
-	passedThrough bool
+	// reusable means that the reader goroutine has itself distributed the message, or passed it to the store in one piece, without
+	// a wait for admission. message.endRead may then recycle the message. Only the reader goroutine uses the field.
+	reusable bool
 	// exclude is the edge that sent the message, if that edge serves its own subscribers and so needs no copy. Otherwise exclude
 	// is nil.
 	exclude *neighbor.Link
@@ -102,11 +102,11 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 // endRead is called when the reader goroutine has finished with m. It records the delivery in Publisher.open, so that the
 // delivery can be found if the sender settles before getting an outcome.
 //
-// If m has waited or was stored, other goroutines may still use m and the Delivery, so neither returns to its pool.
+// Unless m is reusable, other goroutines may use m and the Delivery even after the outcome, so neither returns to its pool.
 func (m *message) endRead() {
 	d := m.Delivery
 	m.publisher.open.Add(d)
-	if m.passedThrough {
+	if m.reusable {
 		m.release()
 		d.Unpin()
 	}
@@ -176,6 +176,8 @@ func (m *message) Done(result store.Result) {
 		return
 	}
 	m.leaveUplinkWindow()
-	m.Release()
-	m.FinishStore(result)
+	d := m.Delivery // FinishStore may return m to its pool
+	d.Release()
+	d.FinishStore(result)
+	d.Unpin() // ends the pin that route.send took with Retain
 }

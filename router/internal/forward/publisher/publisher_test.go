@@ -68,6 +68,46 @@ func TestG03MessagesWaitForAdmissionInOrder(t *testing.T) {
 	})
 }
 
+// slowStore admits all messages, and leaves their results to the test.
+type slowStore struct {
+	store.NoStore
+	receipts chan store.Receipt
+}
+
+func (slowStore) Admit(string) store.Admission { return store.Admission{Kind: store.Durable} }
+
+func (st slowStore) Publish(p store.Publish) { st.receipts <- p.Receipt }
+
+// The router reuses the memory of stored messages. That must affect neither a message that still waits for its result, nor a copy
+// that still waits for its subscriber.
+func TestG01StoredMessagesKeepTheirOwnOutcomesAndCopies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		st := slowStore{receipts: make(chan store.Receipt, credit)}
+		r.Publishers.SetStore(st)
+		c, s := r.Subscribe("news", 1), r.NewSender("news")
+		full := store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}
+		names := forwardtest.Numbers(1, 9)
+		s.Send(names[0])
+		for i, name := range names[1:] {
+			s.Send(name)
+			s.WantOutcomes()
+			if previous := <-st.receipts; i%2 == 0 {
+				previous.Done(store.Result{Kind: store.Committed})
+				s.WantOutcomes("accepted")
+			} else {
+				previous.Done(full)
+				s.WantOutcomes("rejected")
+			}
+		}
+		s.WantCredit(credit - 1)
+		(<-st.receipts).Done(store.Result{Kind: store.Committed})
+		s.WantOutcomes("accepted")
+		c.Grant(credit)
+		c.Want(names...)
+	})
+}
+
 func TestRejectedMessageReachesNoOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)

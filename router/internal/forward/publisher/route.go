@@ -107,7 +107,7 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	m.Throttle(r.p.link.Session())
 	if r.isAdmitted(m.read) && !m.toQueue() {
 		r.send(m, store.Admission{Kind: store.Direct}, b)
-		m.passedThrough = true
+		m.reusable = true
 		return
 	}
 	r.lastDirectRead = 0
@@ -174,9 +174,12 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 		return
 	}
 	p.mu.Unlock()
+	isDirect := admission.Kind == store.Direct
+	// An upload or an edge's uplink may refer to the message after its result.
+	isStoredWhole := admission.Kind == store.Durable && !m.IsLarge() && p.manager.uplink == nil
 	r.send(m, admission, b)
-	m.passedThrough = admission.Kind == store.Direct
-	if m.passedThrough && !admission.Partitioned {
+	m.reusable = isDirect || isStoredWhole
+	if isDirect && !admission.Partitioned {
 		r.lastDirectRead = m.read
 	}
 }

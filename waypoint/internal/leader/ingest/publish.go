@@ -216,9 +216,19 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 	return waits
 }
 
+// feedsForNext is feedsOn for the batch's next publish. It saves the lookup if the previous publish has the same address.
+func (in *Ingest) feedsForNext(feeds batchFeeds, address string) *batchFeed {
+	if n := len(in.proposedPublishes); n > 0 {
+		if t := in.proposedPublishes[n-1].feed; t != nil && t.selectedLoaded && t.view.Address == address {
+			return t
+		}
+	}
+	return in.feedsOn(feeds, address)
+}
+
 // takePublish adds a single publish to the batch.
 func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, feeds batchFeeds) {
-	p := publish{stream: s, item: *item, payer: s.Payer(item.User), feed: in.feedsOn(feeds, item.Address)}
+	p := publish{stream: s, item: *item, payer: s.Payer(item.User), feed: in.feedsForNext(feeds, item.Address)}
 	p.complete = in.completeUpload(s, item)
 	if !p.complete {
 		p.item.TailSize = 0 // The upload is incomplete, so the claimed size is unverified, and must not count toward any total.
