@@ -1,12 +1,14 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // idleCost publishes to topics with more and more detached durable subscriptions. It fails if the bytes written per
@@ -69,7 +71,14 @@ func publishToIdle(nodes []*cluster.Node, n int, length time.Duration) (result, 
 func committedBytes(nodes []*cluster.Node) (sum float64, err error) {
 	const metric = "posthouse_storage_committed_bytes_total"
 	for _, n := range nodes {
-		v, ok := n.Metric(metric)
+		// Node.Metric gives up too soon for a busy node with thousands of backlogs, and hides the reason.
+		api := n.API()
+		api.Timeout = time.Minute
+		metrics, err := api.Get(context.Background(), admin.PathMetrics)
+		if err != nil {
+			return 0, fmt.Errorf("scrape node %s: %w", n.Name, err)
+		}
+		v, ok := cluster.SumMetric(string(metrics), metric)
 		if !ok {
 			return 0, fmt.Errorf("node %s has no metric %s", n.Name, metric)
 		}

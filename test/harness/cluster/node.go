@@ -285,6 +285,11 @@ func (n *Node) Metric(prefix string) (sum float64, ok bool) {
 	if n.Get(admin.PathMetrics, &metrics) != nil {
 		return 0, false
 	}
+	return SumMetric(metrics, prefix)
+}
+
+// SumMetric is like Node.Metric for the text of a scrape.
+func SumMetric(metrics, prefix string) (sum float64, ok bool) {
 	for line := range strings.Lines(metrics) {
 		if strings.HasPrefix(line, prefix) {
 			line = strings.TrimSpace(line)
