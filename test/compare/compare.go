@@ -109,7 +109,7 @@ func allRows() []row {
 		{
 			name: "publish/128B/json", title: "Publish 128 B, JSON",
 			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.73, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.73, usualSpread}, {rate, kindNATS, 0.60, usualSpread}},
 		},
 		{
 			name: "publish/128B/random", title: "Publish 128 B, random bytes",
@@ -119,7 +119,7 @@ func allRows() []row {
 		{
 			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
 			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.83, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.83, wideSpread}, {rate, kindNATS, 0.88, wideSpread}},
 		},
 		{
 			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
